@@ -30,8 +30,8 @@ _HALVES = (("synchronous", ""), ("asynchronous", "Async"))
 _OF_EACH_HALF = {
     "mongo_client:{}MongoClient": "_retry_internal _start_session _get_bound_session",  # where all calls end; their sessions
     "mongo_client:_ClientConnectionRetryable": "run _get_server",  # one call on its way
-    "mongo_client:_EmptyServerSession": "mark_dirty",  # the server's part of a session that has sent nothing yet
-    "client_session:{}ClientSession": "_apply_to _process_response _start_retryable_write",  # sees each command and reply
+    "mongo_client:_EmptyServerSession": "dirty mark_dirty",  # the server's part of a session that has sent nothing yet
+    "client_session:{}ClientSession": "_apply_to _materialize _process_response _start_retryable_write",  # see `_shown`
 }
 _OF_BOTH = {
     "helpers_shared": "_RETRYABLE_ERROR_CODES",
@@ -156,6 +156,13 @@ def _shown(drivers: Any) -> Any:
             if self.owner is not None:
                 self.owner.sending(command, conn, numbered=is_retryable)
 
+        def _materialize(self, logical_session_timeout_minutes: int | None = None) -> None:
+            # At a session's first use the driver swaps its placeholder for a pooled server session, and drops the dirty flag.
+            before = self._server_session
+            super()._materialize(logical_session_timeout_minutes)
+            if before is not self._server_session and before.dirty:
+                self._server_session.mark_dirty()
+
         def _process_response(self, reply: MutableMapping[str, Any]) -> None:
             super()._process_response(reply)
             if self.owner is not None:
@@ -264,9 +271,13 @@ def _cells(function: Callable[..., Any]) -> dict[str, Any]:
     return dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
 
 
-def forget(session: Any) -> None:
-    """Keep a session out of the driver's pool: what is still under way with it would strike the next call."""
-    session._server_session.mark_dirty()
+def forget(session: sync_session.ClientSession | async_session.AsyncClientSession) -> None:
+    """Keep a session of our clients out of the driver's pool: what is still under way with it would strike the next call.
+
+    This also holds for a session that has sent nothing yet. One that has ended is left alone.
+    """
+    if not session.has_ended:
+        session._server_session.mark_dirty()
 
 
 def begin_anew(session: Any) -> None:
