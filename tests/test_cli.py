@@ -117,6 +117,11 @@ def test_a_user_without_rights_gets_the_line_that_grants_them(with_login: Mongod
     )
 
 
+def test_the_probe_tells_a_user_without_privileges_what_it_needs(with_login: Mongod) -> None:
+    uri = with_login.uri.replace("//", f"//reader:{QUOTED}@").replace("/?", "/shop?authSource=admin&")
+    assert "readWrite on shop" in changes(uri, "--facts")["facts"]
+
+
 @pytest.mark.parametrize("login", [f"reader:{PASSWORD}", "reader:wrong", f"reader:{QUOTED}"])
 def test_a_login_that_is_refused_shows_no_password(with_login: Mongod, login: str) -> None:
     assert "server" in changes(with_login.uri.replace("//", f"//{login}@").replace("/?", "/shop?"))

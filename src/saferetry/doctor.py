@@ -14,10 +14,9 @@ from pymongo.read_preferences import ReadPreference
 
 from saferetry._checks import extra
 from saferetry._joining import is_standalone
-from saferetry._steps import play
+from saferetry._server_probe import probe
 from saferetry.client import MongoClient
 from saferetry.kafka.progress import COLLECTION as PROGRESS
-from saferetry.records import facts
 from saferetry.records.entries import COLLECTION as ENTRIES
 
 _PATIENCE = 10.0  # seconds for an answer
@@ -63,7 +62,7 @@ def examine(uri: str, *, kafka: Mapping[str, str] | None = None, with_facts: boo
             yield _rights(database)
             yield _records(database)
             if with_facts:
-                yield _facts(database, f"{versions}, server {info['version']}")
+                yield _facts(uri, database.name, f"{versions}, server {info['version']}")
     except (PyMongoError, ValueError) as exc:
         details = getattr(exc, "details", None) or {}
         found = details.get("codeName") or str(exc).partition(", Timeout:")[0]
@@ -151,9 +150,14 @@ def _kafka(settings: Mapping[str, str]) -> Finding:
     return Finding("kafka", f"cluster {cluster.cluster_id}, brokers: {len(cluster.brokers)}, topics: {len(cluster.topics)}")
 
 
-def _facts(database: Any, versions: str) -> Finding:
-    """Try what saferetry leans on, and return a line to paste into an issue."""
-    found = play(facts.check(database.client, database.name))
-    wrong = ", ".join(fact for fact, holds in found.items() if not holds)
+def _facts(uri: str, database: str, versions: str) -> Finding:
+    """Probe the server's behaviour, and return a line to paste into an issue."""
+    try:
+        facts = probe(uri, database)
+    except PyMongoError as exc:
+        cause = (getattr(exc, "details", None) or {}).get("codeName", type(exc).__name__)
+        change = f"run it again with readWrite on {database} and a stable connection; drop any collection saferetry_facts_*"
+        return Finding("facts", f"the probe could not finish: {cause}", change, is_wrong=True)
+    wrong = ", ".join(str(fact) for fact in facts if not fact.holds)
     change = f"paste this line into an issue of saferetry, which expects something else of: {wrong}" if wrong else ""
-    return Finding("facts", f"{versions}: {'; '.join(found)}", change, bool(wrong))
+    return Finding("facts", f"{versions}: {'; '.join(map(str, facts))}", change, bool(wrong))

@@ -356,17 +356,3 @@ async def test_an_entry_expires_by_the_servers_clock(records: Records) -> None:
     assert timedelta(days=14) <= expires.replace(tzinfo=UTC) - now < timedelta(days=14, minutes=1)
     assert expires.microsecond == 0  # the server's clock, as a session hears it, counts whole seconds
     assert records.real.saferetry_records.index_information()["expires_1"]["expireAfterSeconds"] == 0
-
-
-async def test_a_newer_server_that_differs_is_told_of_at_the_start(
-    records: Records, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr("saferetry.records.entries._TESTED", 0)
-    handle = adding_up(records)
-    await done(handle("as tested"))
-    assert not caplog.records
-    assert not [name for name in records.real.list_collection_names() if "facts" in name]
-    records.connect()
-    with fail_command(records.real.client, app_name=records.app.name, commands=["killSessions"], errorCode=13):
-        await done(handle("differs"))
-    assert "after killSessions" in caplog.text

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import datetime as dt
 import hashlib
-import logging
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -21,21 +20,18 @@ from bson import ObjectId
 from bson.binary import UuidRepresentation
 from bson.codec_options import CodecOptions
 from bson.errors import BSONError
-from pymongo.errors import DuplicateKeyError, PyMongoError
+from pymongo.errors import DuplicateKeyError
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
 
 from saferetry._joining import is_standalone, place_of
 from saferetry._steps import Steps
 from saferetry.errors import ConfigurationError, KeyReusedError
-from saferetry.records.facts import check
 from saferetry.settings import Settings
 
 COLLECTION = "saferetry_records"
 AS_THEY_ARE = frozenset({str, int, float, bool, bytes, type(None)})  # most values, for which all else would take long
 STARTED = "*."  # before the name of a file that was started: nobody knows its package
-_TESTED = 17  # wire version of server 6.0, the newest that the tests run on
-_log = logging.getLogger("saferetry")
 _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(uuid_representation=UuidRepresentation.STANDARD, tz_aware=False)
 
 
@@ -113,15 +109,6 @@ class Entries:
                 "mongod with --replSet rs0, then call rs.initiate() once in mongosh"
             )
         self._is_ready = True
-        client = self._collection.database.client
-        servers = client.topology_description.server_descriptions().values()
-        if max((server.max_wire_version for server in servers), default=0) > _TESTED:
-            try:
-                found = yield from check(client, self.database)
-            except PyMongoError:
-                return  # no right to try: the doctor tells more
-            if wrong := [fact for fact, holds in found.items() if not holds]:
-                _log.warning("this server is newer than those tested, and differs: %s. See saferetry doctor --facts", wrong)
 
     def find(self, record: Record, session: Any = None, *, local: bool = False) -> Steps[Mapping[str, Any] | None]:
         """Return a record's entry.
