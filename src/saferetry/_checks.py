@@ -19,10 +19,15 @@ def is_count(value: object) -> bool:
     return isinstance(value, int) and value >= 1 and value is not True
 
 
+def install_hint(name: str) -> str:
+    """Say how to install an extra. saferetry is not on PyPI, where its name could belong to somebody else's package."""
+    return f"run `pip install '.[{name}]'` in a clone of saferetry"
+
+
 @contextmanager
 def extra(name: str) -> Iterator[None]:
     """Name the extra to install where an import in this context fails."""
     try:
         yield
     except ModuleNotFoundError as exc:
-        raise ConfigurationError(f"{exc.name} is not installed: pip install 'saferetry[{name}]'") from exc
+        raise ConfigurationError(f"{exc.name} is not installed: {install_hint(name)}") from exc

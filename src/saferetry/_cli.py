@@ -9,14 +9,15 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
 
+from saferetry._checks import extra, install_hint, require
+
 try:
     import typer
 except ImportError as exc:
-    sys.exit(f"the command line needs `pip install 'saferetry[cli]'`: {exc}")
+    sys.exit(f"the command line needs {exc.name}: {install_hint('cli')}")
 
 from pymongo.errors import PyMongoError
 
-from saferetry._checks import extra, require
 from saferetry.client import MongoClient
 from saferetry.doctor import examine
 from saferetry.errors import SafeRetryError
@@ -42,7 +43,8 @@ def demo(
 
     The exit status is 1 if saferetry was wrong anywhere.
     """
-    from saferetry.lab import demo as lab_demo  # noqa: PLC0415 - the extra `lab` brings its servers
+    with extra("lab"):
+        from saferetry.lab import demo as lab_demo  # noqa: PLC0415 - the extra `lab` brings its servers
 
     raise typer.Exit(bool(lab_demo.run(every_scene=every_scene, report=report)))
 

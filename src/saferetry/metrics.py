@@ -22,7 +22,7 @@ _TOOK = "How long a record took until it was committed"
 
 
 def to_prometheus(registry: CollectorRegistry | None = None) -> None:
-    """Count events from now on with prometheus-client, once for a process: `pip install 'saferetry[prometheus]'`.
+    """Count events from now on with prometheus-client, once for a process. Needs the extra `prometheus`.
 
     Args:
         registry: by default the global one.
@@ -44,7 +44,7 @@ def to_prometheus(registry: CollectorRegistry | None = None) -> None:
 
 
 def to_opentelemetry(meter: Meter | None = None) -> None:
-    """Count events from now on with OpenTelemetry, once for a process: `pip install 'saferetry[otel]'`.
+    """Count events from now on with OpenTelemetry, once for a process. Needs the extra `otel`.
 
     Args:
         meter: by default one of the global provider.
