@@ -1,30 +1,36 @@
 # What a newcomer runs. Needs Python 3.11 to 3.14 and make; everything else is installed into $(VENV).
 #   make demo          real faults on a real mongod: what PyMongo does, what saferetry does
-#   make test          everything that CI runs: lint, types, layers, packages, tests
-#   make campaign      random handlers under random faults, three minutes: SEED=7 RECORDS=4000 PYMONGO=4.17.0
-#   make campaign-long the same until 20,000 faults were seen, on each server and on three nodes: MONGODS, VERSIONS as below
+#   make test          lint, types, layers, packages and all tests, on MongoDB 8.0; another series: MONGODB=7.0
+#   make pytest        the tests alone: PYTEST_ARGS=tests/client
+#   make matrix        the tests on MongoDB 6.0, 7.0, 8.0 and 8.3: VERSIONS="7.0 8.3"
+#   make campaign      random handlers under random faults: SEED=7 RECORDS=4000 NODES=3 MONGODB=8.3 PYMONGO=4.17.0
+#   make campaign-long the same until 20,000 faults were seen, on each of VERSIONS and on three members of 8.0
 #   make mutants       saferetry with one rule taken out at a time: each must be noticed
 #   make soak          a million records through one client: nothing may grow: RECORDS=20000
 #   make driver-suite  the driver's own tests with our clients, half an hour: FILES="test/test_bulk.py"
 #   make suites        beanie's own tests with our clients: BEANIE=its-checkout, else git downloads it
 #   make bench         what it costs, as ratios to plain PyMongo
 #   make docs          the documentation, as a site in .out/site
-#   make servers       the tests on other servers: MONGODS=dir with bin/mongod-VERSION and lib/ VERSIONS="4.4.2 5.0.4"
 PYTHON ?= python3
 VENV ?= .venv
 WORKERS ?= 4
 SEED ?= 1
 FAULTS ?= 20000
-VERSIONS ?= 4.4.2 5.0.4 6.0.27
+NODES ?= 1
+VERSIONS ?= 6.0 7.0 8.0 8.3
 BEANIE ?= .out/beanie
 
 BIN := $(VENV)/bin
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
-# Killed processes and lost replies on a busy machine: what fails is run once more, and pytest's last line counts the reruns.
-PYTEST := $(BIN)/pytest --numprocesses $(WORKERS) --dist loadgroup --reruns 1
+# A failed test is never rerun: it may have found a lost write.
+PYTEST := $(BIN)/pytest --numprocesses $(WORKERS) --dist loadgroup
+
+ifdef MONGODB
+export LAB_MONGODB_SERIES := $(MONGODB)
+endif
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lint format packages campaign campaign-long mutants soak driver-suite suites bench docs servers clean
+.PHONY: help mongod demo test pytest matrix lint format packages campaign campaign-long mutants soak driver-suite suites bench docs clean
 .DELETE_ON_ERROR:
 
 help:
@@ -48,9 +54,21 @@ $(VENV)/.dev: pyproject.toml $(VENV)/.pip
 demo: $(VENV)/.lab
 	$(BIN)/saferetry demo
 
+# Downloads the server if necessary, before pytest captures the progress bar.
+mongod: $(VENV)/.dev
+	@$(BIN)/python -m saferetry.lab.binaries
+
 # pytest comes last, so that its closing line is the last thing seen.
-test: lint packages
+test: mongod lint packages pytest
+
+pytest: mongod
 	$(PYTEST) $(PYTEST_ARGS)
+
+matrix:
+	@failed=; for version in $(VERSIONS); do \
+		$(MAKE) --no-print-directory pytest MONGODB=$$version LAB_MONGOD= || failed="$$failed $$version"; \
+	done; test -z "$$failed" || { echo "Failed on MongoDB$$failed" >&2; exit 1; }
+	@echo "Passed on MongoDB $(VERSIONS)"
 
 lint: $(VENV)/.dev
 	$(BIN)/ruff check .
@@ -81,14 +99,13 @@ campaign campaign-long: $(VENV)/.dev
 	$(PIP_INSTALL) --target $@ pymongo==$*
 
 campaign:
-	$(BIN)/python -m tests.campaign --seed $(SEED) --records $(or $(RECORDS),4000)
+	$(BIN)/python -m tests.campaign --seed $(SEED) --records $(or $(RECORDS),4000) --nodes $(NODES)
 
 # One line for each server in the table at the end.
 campaign-long:
-	@test -n "$(MONGODS)" || { echo 'usage: make campaign-long MONGODS=dir [VERSIONS="4.4.2 5.0.4"]'; exit 2; }
 	rm -f .out/campaign-*.txt; mkdir -p .out
-	status=0; for run in $(VERSIONS:%=%/1) $(lastword $(VERSIONS))/3; do \
-		LAB_MONGOD="$(abspath $(MONGODS))/bin/mongod-$${run%/*}" $(BIN)/python -m tests.campaign --seed $(SEED) \
+	status=0; for run in $(VERSIONS:%=%/1) 8.0/3; do \
+		LAB_MONGOD= LAB_MONGODB_SERIES=$${run%/*} $(BIN)/python -m tests.campaign --seed $(SEED) \
 			--faults $(FAULTS) --nodes $${run#*/} > .out/campaign-$${run%/*}-$${run#*/}.txt || status=1; \
 	done; tail -qn1 .out/campaign-*.txt; exit $$status
 
@@ -116,12 +133,6 @@ bench: $(VENV)/.dev
 docs: $(VENV)/.dev
 	$(PIP_INSTALL) --group docs
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
-
-servers: $(VENV)/.dev
-	@test -n "$(MONGODS)" || { echo 'usage: make servers MONGODS=dir [VERSIONS="4.4.2 5.0.4"]'; exit 2; }
-	for version in $(VERSIONS); do \
-		echo "mongod $$version"; LAB_MONGOD="$(abspath $(MONGODS))/bin/mongod-$$version" $(PYTEST) $(PYTEST_ARGS) || exit 1; \
-	done
 
 clean:
 	rm -rf $(VENV) .out dist build .mypy_cache .pytest_cache .ruff_cache .import_linter_cache

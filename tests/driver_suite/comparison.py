@@ -108,7 +108,7 @@ def run_suite(suite: Path, arguments: Collection[str], mode: str, log: Path) -> 
         environment["PYTHONPATH"] = f"{PLUGIN.parent}:{os.environ.get('PYTHONPATH', '')}"
         command = [
             *(sys.executable, "-m", "pytest", "--override-ini=addopts=", "-v", "--tb=short", f"--basetemp={folder}/tmp"),
-            *("-p", "no:cacheprovider", "-p", "no:rerunfailures", "-p", "no:xdist", "-p", PLUGIN.stem, *arguments),
+            *("-p", "no:cacheprovider", "-p", "no:xdist", "-p", PLUGIN.stem, *arguments),
         ]
         outcomes.touch()
         with log.open("w") as output:
