@@ -10,6 +10,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -23,6 +24,7 @@ from pymongo.errors import PyMongoError
 from saferetry.lab.mongod import Mongod
 from saferetry.lab.process import LabError
 from saferetry.lab.replica_set import ReplicaSet
+from tests.campaign import cold_starts
 from tests.campaign.network import Network
 from tests.campaign.oracle import Outcome, judge
 from tests.campaign.plans import MORTAL, WORKERS, Job
@@ -89,12 +91,22 @@ class Campaign:
         job = Job(self._seed, focus, 0, "once", uri, self._elsewhere.uri, str(self._folder), (first, end))
         beside = replace(job, way="plain", numbers=(first, first + int((end - first) * self._beside)))
         jobs = (job, beside)[: 2 if self._beside else 1]
-        self._work([replace(each, worker=worker) for worker in range(len(WORKERS)) for each in jobs])
+        starts = [] if focus else cold_starts.draw(self._seed, range(first, end), self._servers.uri, str(self._folder))
+        with ThreadPoolExecutor(1) as pool:  # one after another, during the workers' faults and failovers
+            outcomes = pool.map(cold_starts.run, starts)
+            self._work([replace(each, worker=worker) for worker in range(len(WORKERS)) for each in jobs])
+        problems = [cold_starts.problem(self._client, *each) for each in zip(starts, outcomes, strict=True)]
         left_open = self._left_open()
         directly = f"mongodb://127.0.0.1:{self._servers.primary().port}/?directConnection=true"
         alone = replace(job, way="undisturbed", uri=directly)
         self._work([replace(alone, worker=WORKERS.index(kind)) for kind in ("threads", "tasks")])
-        return replace(judge(self._client, job), left_open=left_open, plain=judge(self._client, beside))
+        return replace(
+            judge(self._client, job),
+            left_open=left_open,
+            cold_starts=len(starts),
+            wrong_cold_starts=list(filter(None, problems)),
+            plain=judge(self._client, beside),
+        )
 
     def _left_open(self) -> list[str]:
         """Return the transactions that are left open by workers that were not killed."""

@@ -22,6 +22,8 @@ class Outcome:
     ends: Counter[str] = field(default_factory=Counter)  # how many calls returned, raised, and were made again
     wrong: dict[int, str] = field(default_factory=dict)  # what was wrong with a record, by its number
     left_open: list[str] = field(default_factory=list)  # transactions that no living process ends
+    cold_starts: int = 0
+    wrong_cold_starts: list[str] = field(default_factory=list)
     plain: Outcome | None = None  # what PyMongo with a retry loop did beside it
 
 

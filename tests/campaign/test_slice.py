@@ -17,6 +17,8 @@ def test_random_handlers_under_random_faults_leave_what_an_undisturbed_execution
         (outcome,) = campaign.run(0, 400)
     assert outcome.wrong == {}
     assert outcome.left_open == []
+    assert outcome.cold_starts == 10
+    assert outcome.wrong_cold_starts == []
     assert campaign.seen.total() > 200
     assert outcome.plain
     assert len(outcome.plain.wrong) > 20  # PyMongo with a retry loop
