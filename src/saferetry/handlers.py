@@ -166,7 +166,7 @@ class Handler:
                 continue  # compared already, as text
             if self._same is None:
                 is_default = parameter.default is not inspect.Parameter.empty and _is_equal(value, parameter.default)
-                if not is_default and (value or parameter.kind not in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL)):
+                if not is_default and (parameter.kind not in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL) or value):
                     chosen[name] = value
             elif name in self._same:
                 chosen[name] = value

@@ -443,3 +443,15 @@ async def test_the_function_of_a_key_gets_the_parameters_that_it_names_or_the_fi
     assert [entry["key"] for entry in records.found(collection="saferetry_records")] == ["7 of ann", "ann", "ann", "ann"]
     with pytest.raises(ConfigurationError, match=r"'o', which is no parameter \(user, order\)"):
         recorded(lambda o, user: f"{o} of {user}")
+
+
+async def test_a_database_or_collection_as_an_argument_is_compared_by_name(records):
+    @records.once()
+    async def handle(key, database, collection):
+        await done(collection.insert_one({"_id": key}))
+
+    for _ in range(2):
+        await done(handle("k", records.db, records.db.c))
+    with pytest.raises(KeyReusedError):
+        await done(handle("k", records.db, records.db.other))
+    assert records.found() == ["k"]
