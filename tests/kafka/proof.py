@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
 import json
 import os
 import random
@@ -22,6 +23,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import bson
 from confluent_kafka import ConsumerGroupState
 from confluent_kafka.admin import AdminClient
 from pymongo import MongoClient
@@ -36,6 +38,7 @@ from tests.support import random_name
 
 _POLL_INTERVAL = 6.0  # seconds that a consumer may stand still
 _PATIENCE = 30.0  # seconds without any effect
+_FAULTS = ("killed", "lost the primary", "stood still for long", "ended", "joined", "stood still")
 _KAFKA = {"session.timeout.ms": 2_000, "heartbeat.interval.ms": 500, "max.poll.interval.ms": int(_POLL_INTERVAL * 1000)}
 
 
@@ -80,6 +83,9 @@ class Proof:
         self._way, self._count, self._partitions, self._nodes = way, consumers, partitions, nodes
         self._random, self._name = random.Random(seed), random_name("proof")
         self._struck = 0.0
+        self._faults = iter(_FAULTS)  # each one once, so that a short run has them too; then at random
+        # Every run loses two replies to the first effect of each partition; these are the bytes to look for.
+        self._to_lose = [bson.encode({"partition": each, "offset": 0})[4:-1] for each in range(partitions)] * 2
         self._consumers: dict[subprocess.Popen[bytes], Path] = {}  # and their logs
 
     def run(self, messages: int, seconds: float) -> Outcome:
@@ -136,7 +142,9 @@ class Proof:
     def _strike(self, name: str, frame: bytes) -> Strike | None:
         """Lose a reply now and then, and often the next ones too: the driver's own second attempt would hide it."""
         now = time.monotonic()
-        if name == "replSetStepDown" or self._random.random() > (0.5 if now - self._struck < 0.05 else 0.004):
+        if planned := next((fields for fields in self._to_lose if fields in frame), None):
+            self._to_lose.remove(planned)
+        elif name == "replSetStepDown" or self._random.random() > (0.5 if now - self._struck < 0.05 else 0.004):
             return None
         self._struck = now
         return Strike("close", on_hit=lambda: self.outcome.faults.update(["lost replies"]))
@@ -144,8 +152,11 @@ class Proof:
     # Consumers
 
     def _start(self) -> None:
-        job = Job(self._way, self._name, self._uri, {"bootstrap.servers": self._kafka.address, "log_level": 0, **_KAFKA})
         log = self._folder / f"{time.monotonic()}.log"
+        assignment = log.with_suffix(".assignment")
+        assignment.write_text("[]")
+        kafka = {"bootstrap.servers": self._kafka.address, "log_level": 0, **_KAFKA}
+        job = Job(self._way, self._name, self._uri, kafka, str(assignment))
         with log.open("wb") as output:
             command = [sys.executable, "-m", "tests.kafka.worker", json.dumps(asdict(job))]
             self._consumers[subprocess.Popen(command, stdout=output, stderr=output)] = log
@@ -164,12 +175,30 @@ class Proof:
             self.outcome.errors.append(log.read_text().strip().rpartition("\n")[2])
 
     def _settle(self) -> None:
-        """Wait until the group has formed: the lab's broker never replaces a leader that leaves while others join."""
-        admin, stable = AdminClient({"bootstrap.servers": self._kafka.address}), 0
-        while stable < 10 and not os.environ.get("KAFKA"):
+        """Wait until no rebalance is running or pending: Tansu never replaces a group leader that leaves during one.
+
+        The broker's state is not enough. It stays "stable" while a new consumer starts, and until a dead one's session expires.
+        On a broker named in KAFKA, faults strike during rebalances too.
+        """
+        if os.environ.get("KAFKA"):
+            return
+        admin = AdminClient({"bootstrap.servers": self._kafka.address})
+        deadline = time.monotonic() + 2 * _PATIENCE
+        stable = 0
+        while stable < 5:
+            self._replace_the_exited()
             state = admin.describe_consumer_groups([self._name])[self._name].result().state
-            stable = stable + 1 if state is ConsumerGroupState.STABLE else 0
+            assignments = [json.loads(log.with_suffix(".assignment").read_text()) for log in self._consumers.values()]
+            is_complete = sorted(itertools.chain(*assignments)) == list(range(self._partitions))
+            is_balanced = max(map(len, assignments)) - min(map(len, assignments)) <= 1
+            stable = stable + 1 if state is ConsumerGroupState.STABLE and is_complete and is_balanced else 0
+            assert time.monotonic() < deadline, f"the group does not form: {state}, {assignments}; {self.outcome}"
             time.sleep(0.1)
+
+    def _replace_the_exited(self) -> None:
+        for consumer in [each for each in self._consumers if each.poll() is not None]:
+            self._end(consumer)
+            self._start()
 
     def _kill(self) -> None:
         for consumer in self._consumers:
@@ -177,11 +206,11 @@ class Proof:
 
     def _disturb(self) -> None:
         """Let one thing happen."""
-        for consumer in [each for each in self._consumers if each.poll() is not None]:
-            self._end(consumer)
-            self._start()
+        self._replace_the_exited()
+        fault = next(self._faults, None) or self._random.choice(_FAULTS)
+        if fault != "lost the primary":
+            self._settle()
         victim = self._random.choice(list(self._consumers))
-        fault = self._random.choice(("killed", "ended", "joined", "stood still", "stood still for long", "lost the primary"))
         match fault:
             case "killed":
                 del self._consumers[victim]
@@ -189,14 +218,12 @@ class Proof:
                 victim.wait()
                 self._start()
             case "ended":
-                self._settle()
                 self._end(victim)
                 self._start()
             case "joined" if len(self._consumers) == self._count:
                 self._start()
             case "joined":
                 fault = "left"
-                self._settle()
                 self._end(victim)
             case "lost the primary":
                 self._step_down()

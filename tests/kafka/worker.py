@@ -9,8 +9,10 @@ from __future__ import annotations
 import json
 import signal
 import sys
+import threading
 import time
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pymongo
@@ -31,6 +33,14 @@ class Job:
     name: str
     uri: str
     kafka: dict[str, Any]
+    assignment: str  # the file in which it reports its partitions
+
+
+def report(job: Job, partitions: list[int]) -> None:
+    """Tell the proof which partitions this consumer has."""
+    draft = Path(f"{job.assignment}.draft")
+    draft.write_text(json.dumps(partitions))
+    draft.replace(job.assignment)
 
 
 def book(database: Any, messages: list[Any]) -> None:
@@ -57,6 +67,12 @@ def consume(job: Job) -> None:
     def handle(messages: Any) -> None:
         book(client[job.name], messages if isinstance(messages, list) else [messages])
 
+    def keep_reporting() -> None:
+        while True:
+            report(job, [int(each["partition"].rpartition("/")[2]) for each in app.health()])
+            time.sleep(0.1)
+
+    threading.Thread(target=keep_reporting, daemon=True).start()
     app.run(job.kafka)
 
 
@@ -71,6 +87,7 @@ def consume_plainly(job: Job) -> None:
     consumer.subscribe([job.name])
     while not stopped:
         message = consumer.poll(0.1)
+        report(job, [each.partition for each in consumer.assignment()])
         while message is not None and message.error() is None and not stopped:
             try:
                 book(database, [message])
