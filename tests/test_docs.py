@@ -19,6 +19,7 @@ import pytest
 
 import saferetry
 from saferetry import Settings, errors, events
+from saferetry.lab.binaries import RELEASES
 from saferetry.lab.broker import Broker
 from saferetry.lab.process import free_port
 from tests.conftest import RawClient
@@ -118,6 +119,18 @@ def test_the_readme_names_the_drivers_that_pip_installs() -> None:
     """Raise the newest when all tests have passed with it: the check at import sees names, not what they do."""
     oldest, major, newest = re.findall(r"PyMongo ([\d.]+) to (\d+)\.(\d+)", (ROOT / "README.md").read_text(encoding="utf-8"))[0]
     assert f"pymongo<{major}.{int(newest) + 1},>={oldest}" in (importlib.metadata.requires("saferetry") or [])
+
+
+def test_the_docs_and_the_matrix_name_the_pinned_servers():
+    assert f"VERSIONS ?= {' '.join(RELEASES)}\n" in (ROOT / "Makefile").read_text()
+    for page, (*older, newest) in (("README.md", RELEASES), ("docs/how-it-is-tested.md", RELEASES.values())):
+        assert f"{', '.join(older)} and {newest}" in (ROOT / page).read_text(encoding="utf-8")
+
+
+def test_nothing_tells_users_to_install_by_a_name_that_is_not_ours_on_pypi():
+    by_name = re.compile(r"pip install ['\"]?saferetry(?!\S* @ )")
+    files = [*PAGES, *(ROOT / "src").rglob("*.py")]
+    assert [file.name for file in files if by_name.search(file.read_text(encoding="utf-8"))] == []
 
 
 def test_every_public_name_is_documented() -> None:
