@@ -20,12 +20,12 @@ from pymongo.server_description import ServerDescription
 
 from saferetry._driver import forget, own_time
 from saferetry.client import MongoClient
+from saferetry.records.troubles import NO_TRANSACTION
 
 _Document = dict[str, Any]
 
 _FAILED_TO_PARSE = 9
 _TRANSACTION_TOO_OLD = 225
-_NO_SUCH_TRANSACTION = 251
 _CLEAN_UP_SECONDS = 10.0
 
 _ADD = {"q": {"_id": 1}, "u": {"$inc": {"n": 1}}}
@@ -108,7 +108,7 @@ def _check(collection: Collection[_Document], session: ClientSession) -> Iterato
     yield Fact("a newer one on its session", update(4, _ADD, autocommit=False, startTransaction=True), [])
     yield Fact("the older one", update(3, _ADD, autocommit=False), [_TRANSACTION_TOO_OLD])
     _kill(session)
-    yield Fact("after killSessions", update(4, _ADD, autocommit=False), [_NO_SUCH_TRANSACTION])
+    yield Fact("after killSessions", update(4, _ADD, autocommit=False), [NO_TRANSACTION])
     yield Fact("a last write", update(5, _ADD), [])  # also ends the transaction where killSessions is not allowed
 
 

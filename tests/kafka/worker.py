@@ -84,10 +84,13 @@ def consume_plainly(job: Job) -> None:
     consumer = Consumer({
         "group.id": job.name, "enable.auto.commit": False, "auto.offset.reset": "earliest", **job.kafka
     })  # fmt: skip
-    consumer.subscribe([job.name])
+    consumer.subscribe(  # the default, eager protocol assigns and revokes all partitions at once
+        [job.name],
+        on_assign=lambda _, assigned: report(job, [each.partition for each in assigned]),
+        on_revoke=lambda *_: report(job, []),
+    )
     while not stopped:
         message = consumer.poll(0.1)
-        report(job, [each.partition for each in consumer.assignment()])
         while message is not None and message.error() is None and not stopped:
             try:
                 book(database, [message])
