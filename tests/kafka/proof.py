@@ -133,9 +133,9 @@ class Proof:
     def _produce(self, messages: int, seconds: float) -> None:
         parts = 20 * max(1, int(seconds))
         for part in range(parts):
-            count = messages * (part + 1) // parts - messages * part // parts
+            numbers = range(messages * part // parts, messages * (part + 1) // parts)
             for partition in range(self._partitions):
-                mine = count // self._partitions + (partition < count % self._partitions)
+                mine = sum(number % self._partitions == partition for number in numbers)
                 self._kafka.produce_many(self._name, [b"order"] * mine, partition=partition)
             time.sleep(seconds / parts)
 
