@@ -56,7 +56,7 @@ demo: $(VENV)/.lab
 
 # Downloads the server if necessary, before pytest captures the progress bar.
 mongod: $(VENV)/.dev
-	@$(BIN)/python -m saferetry.lab.binaries
+	@$(BIN)/python -m saferetry._demo.binaries
 
 # pytest comes last, so that its closing line is the last thing seen.
 test: mongod lint packages pytest
@@ -124,11 +124,11 @@ suites:
 	test -d $(BEANIE) || git clone --quiet --depth 1 https://github.com/BeanieODM/beanie $(BEANIE)
 	$(PYTHON) -m venv .out/suites
 	.out/suites/bin/python -m pip install --quiet --disable-pip-version-check --editable '.[lab]' '$(BEANIE)[test]'
-	.out/suites/bin/python -m tests.suites $(BEANIE)
+	.out/suites/bin/python -m tests.ecosystem.beanie_suite $(BEANIE)
 
 bench: $(VENV)/.dev
-	$(BIN)/python -m tests.bench
-	$(BIN)/python -m tests.kafka.speed
+	$(BIN)/python -m benchmarks.client
+	$(BIN)/python -m benchmarks.kafka
 
 docs: $(VENV)/.dev
 	$(PIP_INSTALL) --group docs

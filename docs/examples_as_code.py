@@ -13,7 +13,9 @@ class ExamplesAsCode(griffe.Extension):
     def on_object(self, *, obj: griffe.Object, **_: Any) -> None:
         """Change the docstring before it is read."""
         if obj.docstring:
-            obj.docstring.value = re.sub(r"^Example:\n((?: {4}.*\n?|\n)+)", _fenced, obj.docstring.value, flags=re.MULTILINE)
+            obj.docstring.value = re.sub(
+                r"^Example:\n((?: {4}.*\n?|\n)+)", _fenced, obj.docstring.value, flags=re.MULTILINE
+            )
 
 
 def _fenced(found: re.Match[str]) -> str:

@@ -74,7 +74,9 @@ def heard_warnings() -> None:
 def pytest_sessionfinish(session: pytest.Session) -> None:
     """Fail a run that has skipped something in silence, or expected a failure."""
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
-    if reporter is not None and any(reporter.stats.get(outcome) for outcome in ("skipped", "xfailed", "xpassed")):
+    if reporter is not None and any(
+        reporter.stats.get(outcome) for outcome in ("skipped", "xfailed", "xpassed")
+    ):
         session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
 

@@ -19,15 +19,17 @@ import pytest
 
 import saferetry
 from saferetry import Settings, errors, events
-from saferetry.lab.binaries import RELEASES
-from saferetry.lab.broker import Broker
-from saferetry.lab.process import free_port
+from saferetry._demo.binaries import RELEASES
+from saferetry._demo.process import free_port
 from tests.conftest import RawClient
 from tests.support import Mongod, eventually
+from tests.support.broker import Broker
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")])
-REFERENCE, API = ((ROOT / "docs" / name).read_text(encoding="utf-8") for name in ("reference.md", "api.md"))
+REFERENCE, API = (
+    (ROOT / "docs" / name).read_text(encoding="utf-8") for name in ("reference.md", "api.md")
+)
 BLOCK = re.compile(r'^```(\w+)(?: title="([^"]+)")?\n(.*?)^```$', re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"^\$ (.+)\n((?:[^$\n].*\n)*)", re.MULTILINE)  # and what it prints
 QUERY = re.compile(r"^db\.(\w+)\.(\w+)\((.*)\)$", re.MULTILINE)
@@ -53,10 +55,19 @@ class Reader:
                     self._type(command, output, at_work)
             elif language == "js":
                 for collection, method, arguments in QUERY.findall(text):
-                    getattr(self._admin.shop[collection], MONGOSH[method])(*json.loads(f"[{arguments}]"))
+                    getattr(self._admin.shop[collection], MONGOSH[method])(
+                        *json.loads(f"[{arguments}]")
+                    )
 
     def _run(self, *command: str) -> str:
-        done = subprocess.run(command, cwd=self._folder, env=self._environment, capture_output=True, text=True, check=False)
+        done = subprocess.run(
+            command,
+            cwd=self._folder,
+            env=self._environment,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         assert not done.returncode or command[0] == "curl", done.stderr  # nobody may listen yet
         return done.stdout
 
@@ -85,18 +96,35 @@ class Reader:
         self._kafka.create_topic(dead_letters)
         self._kafka.produce(topic, b"a book", key=b"7")
         with self._running("python", "example.py") as consumer:
-            eventually(lambda: self._admin.shop.saferetry_progress.find_one({"_id.topic": topic, "next": 1}), 30)
+            eventually(
+                lambda: self._admin.shop.saferetry_progress.find_one(
+                    {"_id.topic": topic, "next": 1}
+                ),
+                30,
+            )
         assert consumer.returncode == 0
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if "```python" in page.read_text()], ids=lambda page: page.stem)
-def test_the_examples_of_a_page_do_what_it_says(page: Path, tmp_path: Path, mongod: Mongod, admin: RawClient) -> None:
+@pytest.mark.parametrize(
+    "page", [page for page in PAGES if "```python" in page.read_text()], ids=lambda page: page.stem
+)
+def test_the_examples_of_a_page_do_what_it_says(
+    page: Path, tmp_path: Path, mongod: Mongod, admin: RawClient
+) -> None:
     admin.drop_database("shop")
     port, text = free_port(), page.read_text(encoding="utf-8")
     with Broker() as kafka, ExitStack() as at_work:
-        joins_soon = {"bootstrap.servers": kafka.address, "session.timeout.ms": 2000, "heartbeat.interval.ms": 500}
-        text = text.replace("localhost:27017", f"127.0.0.1:{mongod.port}").replace("localhost:5000", f"127.0.0.1:{port}")
-        Reader(tmp_path, port, admin, kafka).read(text.replace('"localhost:9092"', repr(joins_soon)), at_work)
+        joins_soon = {
+            "bootstrap.servers": kafka.address,
+            "session.timeout.ms": 2000,
+            "heartbeat.interval.ms": 500,
+        }
+        text = text.replace("localhost:27017", f"127.0.0.1:{mongod.port}").replace(
+            "localhost:5000", f"127.0.0.1:{port}"
+        )
+        Reader(tmp_path, port, admin, kafka).read(
+            text.replace('"localhost:9092"', repr(joins_soon)), at_work
+        )
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
@@ -107,9 +135,17 @@ def test_links_lead_somewhere(page: Path) -> None:
 
 
 def test_the_tables_of_the_reference_agree_with_the_code() -> None:
-    settings = {f"SAFERETRY_{field.name.upper()}": str(getattr(Settings(), field.name)).lower() for field in fields(Settings)}
-    assert dict(re.findall(r"^\| `(SAFERETRY_\w+)` \| \w* ?\| (\w+) \|", REFERENCE, re.MULTILINE)) == settings
-    assert re.findall(r"^\| `(\w+)` \| [A-Z]+ \|", REFERENCE, re.MULTILINE) == list(get_args(events.Kind))
+    settings = {
+        f"SAFERETRY_{field.name.upper()}": str(getattr(Settings(), field.name)).lower()
+        for field in fields(Settings)
+    }
+    assert (
+        dict(re.findall(r"^\| `(SAFERETRY_\w+)` \| \w* ?\| (\w+) \|", REFERENCE, re.MULTILINE))
+        == settings
+    )
+    assert re.findall(r"^\| `(\w+)` \| [A-Z]+ \|", REFERENCE, re.MULTILINE) == list(
+        get_args(events.Kind)
+    )
     assert set(re.findall(r"^\| `(\w+Error)` \|", REFERENCE, re.MULTILINE)) == {
         name for name in vars(errors) if name.endswith("Error")
     }
@@ -117,13 +153,20 @@ def test_the_tables_of_the_reference_agree_with_the_code() -> None:
 
 def test_the_readme_names_the_drivers_that_pip_installs() -> None:
     """Raise the newest when all tests have passed with it: the check at import sees names, not what they do."""
-    oldest, major, newest = re.findall(r"PyMongo ([\d.]+) to (\d+)\.(\d+)", (ROOT / "README.md").read_text(encoding="utf-8"))[0]
-    assert f"pymongo<{major}.{int(newest) + 1},>={oldest}" in (importlib.metadata.requires("saferetry") or [])
+    oldest, major, newest = re.findall(
+        r"PyMongo ([\d.]+) to (\d+)\.(\d+)", (ROOT / "README.md").read_text(encoding="utf-8")
+    )[0]
+    assert f"pymongo<{major}.{int(newest) + 1},>={oldest}" in (
+        importlib.metadata.requires("saferetry") or []
+    )
 
 
 def test_the_docs_and_the_matrix_name_the_pinned_servers():
     assert f"VERSIONS ?= {' '.join(RELEASES)}\n" in (ROOT / "Makefile").read_text()
-    for page, (*older, newest) in (("README.md", RELEASES), ("docs/how-it-is-tested.md", RELEASES.values())):
+    for page, (*older, newest) in (
+        ("README.md", RELEASES),
+        ("docs/how-it-is-tested.md", RELEASES.values()),
+    ):
         assert f"{', '.join(older)} and {newest}" in (ROOT / page).read_text(encoding="utf-8")
 
 

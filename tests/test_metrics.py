@@ -37,13 +37,20 @@ def deliver(refund: Callable[[int], None]) -> None:
         refund(0)
 
 
-def test_prometheus_counts_each_kind_of_event_and_measures_records(refund: Callable[[int], None]) -> None:
+def test_prometheus_counts_each_kind_of_event_and_measures_records(
+    refund: Callable[[int], None],
+) -> None:
     registry = CollectorRegistry()
     metrics.to_prometheus(registry)
     deliver(refund)
     handler = {"app": "billing", "handler": "refund"}
     for kind, error in (("done", ""), ("skipped", ""), ("failed", "ZeroDivisionError")):
-        assert registry.get_sample_value("saferetry_events_total", {**handler, "kind": kind, "error": error}) == 1
+        assert (
+            registry.get_sample_value(
+                "saferetry_events_total", {**handler, "kind": kind, "error": error}
+            )
+            == 1
+        )
     assert registry.get_sample_value("saferetry_record_seconds_count", handler) == 1
 
 
@@ -53,8 +60,15 @@ def test_opentelemetry_gets_the_same(refund: Callable[[int], None]) -> None:
     metrics.to_opentelemetry(provider.get_meter("test"))
     deliver(refund)
     data: Any = reader.get_metrics_data()
-    found = {metric.name: metric.data.data_points for metric in data.resource_metrics[0].scope_metrics[0].metrics}
-    assert sorted(point.attributes["kind"] for point in found["saferetry.events"]) == ["done", "failed", "skipped"]
+    found = {
+        metric.name: metric.data.data_points
+        for metric in data.resource_metrics[0].scope_metrics[0].metrics
+    }
+    assert sorted(point.attributes["kind"] for point in found["saferetry.events"]) == [
+        "done",
+        "failed",
+        "skipped",
+    ]
     (took,) = found["saferetry.record"]
     assert took.count == 1
     assert took.explicit_bounds[0] == 0.005

@@ -46,7 +46,11 @@ def check_driver() -> None:
     Raises:
         DriverMismatchError: one is missing; the message names it and the driver's version.
     """
-    places = {f"{half}.{place.format(prefix)}": names for place, names in _OF_EACH_HALF.items() for half, prefix in _HALVES}
+    places = {
+        f"{half}.{place.format(prefix)}": names
+        for place, names in _OF_EACH_HALF.items()
+        for half, prefix in _HALVES
+    }
     missing = []
     for place, names in (places | _OF_BOTH).items():
         try:
@@ -63,11 +67,23 @@ def check_driver() -> None:
 
 check_driver()
 
-RETRYABLE_CODES = helpers_shared._RETRYABLE_ERROR_CODES  # what the driver's own retry takes for passing; reads carry no label
-NOT_SENT = (BSONError, OverflowError, RecursionError, TypeError, ValueError)  # a command that could not be encoded
+RETRYABLE_CODES = (
+    helpers_shared._RETRYABLE_ERROR_CODES
+)  # what the driver's own retry takes for passing; reads carry no label
+NOT_SENT = (
+    BSONError,
+    OverflowError,
+    RecursionError,
+    TypeError,
+    ValueError,
+)  # a command that could not be encoded
 _UPDATE = 1  # `op_type` of a bulk's run of updates
-given_time: Callable[[], float | None] = pymongo._csot.get_timeout  # to `pymongo.timeout`: 0 lifts the client's `timeoutMS`
-time_left: Callable[[], float | None] = pymongo._csot.remaining  # seconds of a `pymongo.timeout`, or None outside any
+given_time: Callable[[], float | None] = (
+    pymongo._csot.get_timeout
+)  # to `pymongo.timeout`: 0 lifts the client's `timeoutMS`
+time_left: Callable[[], float | None] = (
+    pymongo._csot.remaining
+)  # seconds of a `pymongo.timeout`, or None outside any
 
 
 class Sending:
@@ -113,7 +129,9 @@ class Sending:
     def _send_write(self, session: Any, conn: Any, numbered: bool) -> Any:  # noqa: FBT001
         # PyMongo 4.9 to 4.20 sends a write without its number while another thread's error has the server marked unknown: it
         # asks the description, not the connection. What once had its number never goes out without it.
-        numbered = numbered or self._had_number or (self._gets_number and (conn.is_repl or conn.is_mongos))
+        numbered = (
+            numbered or self._had_number or (self._gets_number and (conn.is_repl or conn.is_mongos))
+        )
         self._retryable = self._had_number = numbered
         run = self._bulk and self._bulk.ordered and self._bulk.current_run
         if numbered and run and run.op_type == _UPDATE:
@@ -129,15 +147,21 @@ class Sending:
         """
         collection, first = self._bulk.collection, run.idx_offset
         members = run.ops[first : first + conn.max_write_batch_size]
-        if len(members) > 1 and not self._client.options.auto_encryption_opts:  # it lets no operator pass that does not exist
+        if (
+            len(members) > 1 and not self._client.options.auto_encryption_opts
+        ):  # it lets no operator pass that does not exist
             updates = [{"q": {}, "u": {"$saferetry": 1}}] * len(members)
             question = {"update": collection.name, "updates": updates, "ordered": False}
             place = {"session": session, "client": self._client, "retryable_write": True}
             reply = yield lambda: conn.command(collection.database.name, question, **place)
             no_effect = {error["index"] for error in reply.get("writeErrors", ())}
             last_effect = max(set(range(len(members))) - no_effect, default=0)
-            for index in no_effect & set(range(last_effect)):  # one that matches what it matched, and changes nothing
-                kept = {name: value for name, value in members[index].items() if name != "arrayFilters"}
+            for index in no_effect & set(
+                range(last_effect)
+            ):  # one that matches what it matched, and changes nothing
+                kept = {
+                    name: value for name, value in members[index].items() if name != "arrayFilters"
+                }
                 run.ops[first + index] = {**kept, "u": {"$setOnInsert": {"x": 1}}, "upsert": False}
         return (yield lambda: self.function(session, conn, True))
 
@@ -148,8 +172,18 @@ def _shown(drivers: Any) -> Any:
     class Session(drivers):  # type: ignore[misc]
         owner: Any = None
 
-        def _apply_to(self, command: MutableMapping[str, Any], is_retryable: bool, read_preference: Any, conn: Any) -> None:  # noqa: FBT001
-            if self.owner is not None and not conn.supports_sessions and (is_retryable or not self._implicit):
+        def _apply_to(
+            self,
+            command: MutableMapping[str, Any],
+            is_retryable: bool,
+            read_preference: Any,
+            conn: Any,
+        ) -> None:  # noqa: FBT001
+            if (
+                self.owner is not None
+                and not conn.supports_sessions
+                and (is_retryable or not self._implicit)
+            ):
                 # The driver would say that the deployment has none: for good. A standalone server was refused before.
                 raise AutoReconnect("this member is no primary any more, and no secondary yet")
             super()._apply_to(command, is_retryable, read_preference, conn)
@@ -178,12 +212,22 @@ class Half(NamedTuple):
     unused: Any  # its own class for the server's part of a session that has sent nothing yet
     retryable: Any  # its own class for a call
     play: Callable[[Steps[Any]], Any]  # makes steps; in asyncio, returns what is to be awaited
-    play_apart: Callable[[Steps[Any]], Any]  # the same, but they go on where the caller is cancelled
+    play_apart: Callable[
+        [Steps[Any]], Any
+    ]  # the same, but they go on where the caller is cancelled
 
 
 _sync, _async = _shown(sync_session.ClientSession), _shown(async_session.AsyncClientSession)
-THREADS = Half(_sync, sync_client._EmptyServerSession, sync_client._ClientConnectionRetryable, play, play)  # type: ignore[attr-defined]
-ASYNCIO = Half(_async, async_client._EmptyServerSession, async_client._ClientConnectionRetryable, play_async, play_apart)  # type: ignore[attr-defined]
+THREADS = Half(
+    _sync, sync_client._EmptyServerSession, sync_client._ClientConnectionRetryable, play, play
+)  # type: ignore[attr-defined]
+ASYNCIO = Half(
+    _async,
+    async_client._EmptyServerSession,
+    async_client._ClientConnectionRetryable,
+    play_async,
+    play_apart,
+)  # type: ignore[attr-defined]
 
 
 def half_of(client: Any) -> Half:
@@ -236,12 +280,21 @@ def rewind(function: Callable[..., Any], bulk: Any) -> bool:
     end = min(refused, default=end) if bulk.ordered else end
     runs = []
     for run in bulk.gen_ordered() if bulk.ordered else bulk.gen_unordered():
-        left = [at for at, index in enumerate(run.index_map) if index < end and index not in refused]
+        left = [
+            at for at, index in enumerate(run.index_map) if index < end and index not in refused
+        ]
         run.index_map, run.ops = [run.index_map[at] for at in left], [run.ops[at] for at in left]
         runs += [run] if left else []
     cells["generator"].cell_contents, counts = iter(runs), cells["full_result"].cell_contents
-    cells["full_result"].cell_contents = {name: [] if isinstance(count, list) else 0 for name, count in counts.items()}
-    bulk.current_run, bulk.next_run, bulk.retrying, bulk.started_retryable_write = None, None, False, False
+    cells["full_result"].cell_contents = {
+        name: [] if isinstance(count, list) else 0 for name, count in counts.items()
+    }
+    bulk.current_run, bulk.next_run, bulk.retrying, bulk.started_retryable_write = (
+        None,
+        None,
+        False,
+        False,
+    )
     return bool(runs)
 
 

@@ -15,8 +15,13 @@ from wrapt import wrap_function_wrapper
 
 from saferetry._steps import Steps, play, play_async
 
-OWN_SESSION = ("an operation with a session of your own", "all operations of the handler are in one transaction already")
-around: ContextVar[Any] = ContextVar("saferetry_record", default=None)  # the transaction of the record around this code
+OWN_SESSION = (
+    "an operation with a session of your own",
+    "all operations of the handler are in one transaction already",
+)
+around: ContextVar[Any] = ContextVar(
+    "saferetry_record", default=None
+)  # the transaction of the record around this code
 
 
 @functools.cache
@@ -33,7 +38,9 @@ def join_records() -> None:
         wrap_function_wrapper(common, f"BaseObject.{option}", _option_in_the_record)
 
 
-def _session_of_the_record(original: Callable[[], Any], client: Any, _args: Any, _kwargs: Any) -> Any:
+def _session_of_the_record(
+    original: Callable[[], Any], client: Any, _args: Any, _kwargs: Any
+) -> Any:
     record = around.get()
     session, bound = record and record.session_for(client), original()
     if session and bound:
@@ -41,11 +48,15 @@ def _session_of_the_record(original: Callable[[], Any], client: Any, _args: Any,
     return session or bound
 
 
-def _option_in_the_record(original: Callable[[Any], Any], target: Any, args: tuple[Any], _kwargs: Any) -> Any:
+def _option_in_the_record(
+    original: Callable[[Any], Any], target: Any, args: tuple[Any], _kwargs: Any
+) -> Any:
     (session,) = args
     if session is None and around.get() is not None:
         is_client = isinstance(target, pymongo.MongoClient | pymongo.AsyncMongoClient)
-        session = (target if is_client else getattr(target, "database", target).client)._get_bound_session()
+        session = (
+            target if is_client else getattr(target, "database", target).client
+        )._get_bound_session()
     return original(session)
 
 
@@ -88,7 +99,10 @@ def same_cluster(client: Any, other: Any) -> bool:
 
 
 def _processes(client: Any) -> set[Any]:
-    versions = (server.topology_version for server in client.topology_description.server_descriptions().values())
+    versions = (
+        server.topology_version
+        for server in client.topology_description.server_descriptions().values()
+    )
     return {version["processId"] for version in versions if version}
 
 
@@ -96,7 +110,10 @@ def _addresses(client: Any) -> set[Any]:
     found: set[Any] = set()
     for host, port in client.topology_description.server_descriptions():
         try:
-            found |= {(info[4][0], port) for info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)}
+            found |= {
+                (info[4][0], port)
+                for info in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+            }
         except OSError:
             found.add((host, port))
     return found
@@ -104,7 +121,10 @@ def _addresses(client: Any) -> set[Any]:
 
 def is_standalone(client: Any) -> bool:
     """Tell whether a client speaks to a server that is no replica set."""
-    return any(server.server_type_name == "Standalone" for server in client.topology_description.server_descriptions().values())
+    return any(
+        server.server_type_name == "Standalone"
+        for server in client.topology_description.server_descriptions().values()
+    )
 
 
 def place_of(value: Any) -> str | None:

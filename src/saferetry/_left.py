@@ -43,16 +43,44 @@ def end_left(client: Any, mark: Timestamp | None = None) -> Steps[None]:
     if time.monotonic() - client._looked < _PAUSE:
         return  # another call has just looked
     client._looked = time.monotonic()
-    whose, idle = "all.transaction.parameters.readConcern.afterClusterTime", "all.transaction.timeInactiveMicros"
-    is_left = [{"is_open": False}, {whose: {"$ne": mark}, idle: {"$gt": _IDLE * 1e6}}, {idle: {"$gt": _IDLE_RIVAL * 1e6}}]
+    whose, idle = (
+        "all.transaction.parameters.readConcern.afterClusterTime",
+        "all.transaction.timeInactiveMicros",
+    )
+    is_left = [
+        {"is_open": False},
+        {whose: {"$ne": mark}, idle: {"$gt": _IDLE * 1e6}},
+        {idle: {"$gt": _IDLE_RIVAL * 1e6}},
+    ]
     look = [
         {"$currentOp": {"allUsers": False, "idleSessions": True, "idleConnections": True}},
-        {"$group": {"_id": "$connectionId", "is_open": {"$max": {"$eq": ["$type", "op"]}}, "all": {"$push": "$$ROOT"}}},
+        {
+            "$group": {
+                "_id": "$connectionId",
+                "is_open": {"$max": {"$eq": ["$type", "op"]}},
+                "all": {"$push": "$$ROOT"},
+            }
+        },
         {"$unwind": "$all"},
-        {"$match": {"all.type": "idleSession", whose: {"$gte": Timestamp(1, 0), "$lt": Timestamp(2, 0)}, "$or": is_left}},
+        {
+            "$match": {
+                "all.type": "idleSession",
+                whose: {"$gte": Timestamp(1, 0), "$lt": Timestamp(2, 0)},
+                "$or": is_left,
+            }
+        },
     ]
-    admin = client.get_database("admin", codec_options=CodecOptions())  # for any client the ids come back as they are sent
-    with suppress(PyMongoError), outside(), own_time(_ANSWER), events.quietly():  # else the server ends them after a minute
+    admin = client.get_database(
+        "admin", codec_options=CodecOptions()
+    )  # for any client the ids come back as they are sent
+    with (
+        suppress(PyMongoError),
+        outside(),
+        own_time(_ANSWER),
+        events.quietly(),
+    ):  # else the server ends them after a minute
         found = yield (yield partial(admin.aggregate, look)).to_list
         if found:
-            yield partial(admin.command, "killSessions", [{"id": each["all"]["lsid"]["id"]} for each in found])
+            yield partial(
+                admin.command, "killSessions", [{"id": each["all"]["lsid"]["id"]} for each in found]
+            )

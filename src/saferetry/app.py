@@ -11,14 +11,14 @@ import pymongo
 import wrapt
 
 from saferetry import events
-from saferetry._checks import extra, is_count, require
 from saferetry._driver import half_of
 from saferetry._joining import join_records
+from saferetry._kafka.batch import Topic
+from saferetry._validation import extra, is_count, require
 from saferetry.calls import Call
 from saferetry.client import AsyncMongoClient, MongoClient
 from saferetry.errors import ConfigurationError
 from saferetry.handlers import Exceptions, Handler, Key, check_name, claim_name, message_of
-from saferetry.kafka.group import Topic
 from saferetry.records.entries import Entries
 from saferetry.records.once import Failure, run
 
@@ -46,10 +46,17 @@ class App:
     """
 
     def __init__(self, name: str, client: Any = None, *, database: str | None = None) -> None:
-        require(isinstance(name, str) and name, f"App(name) must be the service's name, not {name!r}")
-        require(database is None or isinstance(database, str), f"App(database=...) is a name, not {type(database).__name__}")
+        require(
+            isinstance(name, str) and name, f"App(name) must be the service's name, not {name!r}"
+        )
+        require(
+            database is None or isinstance(database, str),
+            f"App(database=...) is a name, not {type(database).__name__}",
+        )
         self.name = name
-        self._database = self._used_database = database  # as given; and where the client's default is known, that
+        self._database = self._used_database = (
+            database  # as given; and where the client's default is known, that
+        )
         self._handlers: dict[str, Handler] = {}
         self._topics: list[Topic] = []
         self._runners: list[Any] = []
@@ -152,23 +159,46 @@ class App:
         Raises:
             ConfigurationError: it cannot work; the message says what to change.
         """
-        require(isinstance(topic, str) and topic, f'write @app.topic("orders"), with one topic\'s name, not {topic!r}')
+        require(
+            isinstance(topic, str) and topic,
+            f'write @app.topic("orders"), with one topic\'s name, not {topic!r}',
+        )
         require(is_count(together), f"{topic}: together is a whole number from 1, not {together!r}")
-        require(stop_after is None or is_count(stop_after), f"{topic}: stop_after is a whole number from 1, or None")
-        is_topic = dead_letters is None or (isinstance(dead_letters, str) and dead_letters not in ("", topic))
-        require(is_topic, f"{topic}: dead_letters is the name of another topic, not {dead_letters!r}")
+        require(
+            stop_after is None or is_count(stop_after),
+            f"{topic}: stop_after is a whole number from 1, or None",
+        )
+        is_topic = dead_letters is None or (
+            isinstance(dead_letters, str) and dead_letters not in ("", topic)
+        )
+        require(
+            is_topic, f"{topic}: dead_letters is the name of another topic, not {dead_letters!r}"
+        )
 
         def decorate(function: Callable[P, R]) -> Callable[P, R]:
-            handler = Handler(function, _first_message if batch else None, None, retry_on, on_failure, None)
+            handler = Handler(
+                function, _first_message if batch else None, None, retry_on, on_failure, None
+            )
             handler.check_takes_one_argument()
             is_new = all(each.name != topic for each in self._topics)
-            require(is_new, f"the topic {topic!r} has a handler already: a second one belongs to an app of its own")
+            require(
+                is_new,
+                f"the topic {topic!r} has a handler already: a second one belongs to an app of its own",
+            )
             has_both = dead_letters is not None and on_failure is not None
-            require(not has_both, f"{handler.origin}: failed messages go to another topic, or to on_failure, not both")
+            require(
+                not has_both,
+                f"{handler.origin}: failed messages go to another topic, or to on_failure, not both",
+            )
             needs_one = on_failure is not None or (together > 1 and not batch)
-            require(transaction or not needs_one, f"{handler.origin}: on_failure and together need a transaction")
+            require(
+                transaction or not needs_one,
+                f"{handler.origin}: on_failure and together need a transaction",
+            )
             size = 500 if batch and together == 1 else together
-            self._topics.append(Topic(topic, handler, size, batch, dead_letters, stop_after, transaction))
+            self._topics.append(
+                Topic(topic, handler, size, batch, dead_letters, stop_after, transaction)
+            )
             return self._add(handler, function)
 
         return decorate
@@ -189,12 +219,21 @@ class App:
             SafeRetryError: it cannot go on; the message says where, and what to do.
         """
         with extra("kafka"):
-            from saferetry.kafka.consumer import Runner  # noqa: PLC0415 - the extra brings what it needs
-        require(isinstance(kafka, str | Mapping), f'app.run(kafka) takes "host:port" or a dict of settings, not {kafka!r}')
+            from saferetry._kafka.consumer import Runner  # noqa: PLC0415 - the extra brings what it needs
+        require(
+            isinstance(kafka, str | Mapping),
+            f'app.run(kafka) takes "host:port" or a dict of settings, not {kafka!r}',
+        )
         require(is_count(workers), f"app.run: workers is a whole number from 1, not {workers!r}")
-        require(self._topics, f"App {self.name!r} has no topic: decorate a function with @app.topic(...)")
+        require(
+            self._topics,
+            f"App {self.name!r} has no topic: decorate a function with @app.topic(...)",
+        )
         in_loop = asyncio._get_running_loop() is not None
-        require(not in_loop, "app.run would block this event loop: await asyncio.to_thread(app.run, kafka)")
+        require(
+            not in_loop,
+            "app.run would block this event loop: await asyncio.to_thread(app.run, kafka)",
+        )
         if self._entries is None:
             raise ConfigurationError(_NO_CLIENT.format(self.name))
         runner = Runner(self.name, self._client, self._entries, self._topics, kafka, workers)
@@ -232,7 +271,9 @@ class App:
         self._handlers[handler.name] = handler
         return _Decorated(function, partial(self._call, handler))
 
-    def _call(self, handler: Handler, wrapped: Callable[..., Any], instance: Any, args: Any, kwargs: Any) -> Any:
+    def _call(
+        self, handler: Handler, wrapped: Callable[..., Any], instance: Any, args: Any, kwargs: Any
+    ) -> Any:
         if self._entries is None:
             raise ConfigurationError(_NO_CLIENT.format(self.name))
         check_name(self.name, self._used_database, handler)
@@ -244,7 +285,9 @@ class App:
                 raise
             return handler.on_failure(Failure(handler.name, None, bound.arguments, exc, 0))
         record = handler.record_of(self.name, instance, bound, key)
-        return half_of(self._client).play(run(Call(record, handler, wrapped, bound), self._client, self._entries))
+        return half_of(self._client).play(
+            run(Call(record, handler, wrapped, bound), self._client, self._entries)
+        )
 
 
 class _Bound(wrapt.BoundFunctionWrapper):  # type: ignore[type-arg]
@@ -253,7 +296,10 @@ class _Bound(wrapt.BoundFunctionWrapper):  # type: ignore[type-arg]
     __copy__ = __deepcopy__ = None  # type: ignore[assignment]  # else `copy` asks these
 
     def __reduce_ex__(self, _protocol: Any) -> Any:
-        return getattr, (self._self_owner if self._self_instance is None else self._self_instance, self.__name__)
+        return getattr, (
+            self._self_owner if self._self_instance is None else self._self_instance,
+            self.__name__,
+        )
 
 
 class _Decorated(wrapt.FunctionWrapper):  # type: ignore[type-arg]

@@ -22,11 +22,15 @@ _IN_PLACE = (dict, OrderedDict, defaultdict, SON, list, deque)
 class Call:
     """One call of a handler: see `records.once`."""
 
-    def __init__(self, record: Record, handler: Handler, function: Callable[..., Any], bound: BoundArguments) -> None:
+    def __init__(
+        self, record: Record, handler: Handler, function: Callable[..., Any], bound: BoundArguments
+    ) -> None:
         self.record, self.handler, self.retry_on = record, handler, handler.retry_on
         self._function, self._bound = function, bound
         self._given: dict[str, Any] | None = None
-        self._parts: dict[int, tuple[Any, dict[Any, Any]]] = {}  # of each dict and list in the arguments, by its `id`
+        self._parts: dict[
+            int, tuple[Any, dict[Any, Any]]
+        ] = {}  # of each dict and list in the arguments, by its `id`
 
     def call(self) -> Any:
         """Call the handler; from the second time on with what it was given at first."""
@@ -49,7 +53,9 @@ class Call:
             else:
                 container.clear()
                 container.extend(fresh.values())
-        self._bound.arguments.update({name: _fresh(value) for name, value in (self._given or {}).items()})
+        self._bound.arguments.update(
+            {name: _fresh(value) for name, value in (self._given or {}).items()}
+        )
 
     def failure_handler(self, exc: Exception, attempts: int) -> Callable[[], Any] | None:
         """Return the call of `on_failure`, or None."""
@@ -59,7 +65,13 @@ class Call:
         self.restore()
         arguments = self._bound.arguments
         return lambda: handle(
-            Failure(self.handler.name, self.record.key, {name: copied(arguments[name]) for name in arguments}, exc, attempts)
+            Failure(
+                self.handler.name,
+                self.record.key,
+                {name: copied(arguments[name]) for name in arguments},
+                exc,
+                attempts,
+            )
         )
 
     def _keep(self, value: Any) -> Any:

@@ -13,12 +13,19 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import pymongo
 from pymongo.client_session import SessionOptions  # type: ignore[attr-defined]
-from pymongo.errors import ConnectionFailure, NetworkTimeout, PyMongoError, WaitQueueTimeoutError, WriteConcernError, WriteError
+from pymongo.errors import (
+    ConnectionFailure,
+    NetworkTimeout,
+    PyMongoError,
+    WaitQueueTimeoutError,
+    WriteConcernError,
+    WriteError,
+)
 
 from saferetry import _driver, _joining, events
-from saferetry._checks import require
 from saferetry._left import end_left
 from saferetry._steps import Pause, Steps, jittered
+from saferetry._validation import require
 from saferetry.errors import RetryRefusedError
 from saferetry.refusals import MultiWrite, is_multi
 from saferetry.settings import Settings
@@ -28,7 +35,10 @@ SHARE = 0.95  # of the socket timeout: the server stops before the client leaves
 STOPPED = 50  # MaxTimeMSExpired
 LOGIN_REFUSED = (18, 8000)  # for a moment, if it worked before
 _LOGIN = 3.0  # seconds for which a refused login may mean a server that starts
-_HALF_DONE = (_driver.RETRYABLE_CODES | {STOPPED, 11601}) - {10107, 13435}  # "not primary" is said before anything is done
+_HALF_DONE = (_driver.RETRYABLE_CODES | {STOPPED, 11601}) - {
+    10107,
+    13435,
+}  # "not primary" is said before anything is done
 _REPORTS_AGAIN = 13  # wire version of server 5.0: an unordered insert sent again reports its failed members again
 
 _log = logging.getLogger("saferetry")
@@ -47,7 +57,9 @@ class _Call(_driver.Sending):
 
     def steps(self) -> Steps[Any]:
         """Make the call, and make it again for as long as that is safe and may help."""
-        is_timed = _driver.time_left() is not None  # by `pymongo.timeout` or `timeoutMS`: the driver goes on until it is over
+        is_timed = (
+            _driver.time_left() is not None
+        )  # by `pymongo.timeout` or `timeoutMS`: the driver goes on until it is over
         self._patience, self._socket_timeout = (0.0, 0.0) if is_timed else self._client._times
         self._began = time.monotonic()
         self._deadline = self._began + self._patience  # no attempt begins after it
@@ -80,7 +92,10 @@ class _Call(_driver.Sending):
     def sending(self, command: MutableMapping[str, Any], conn: Any, *, numbered: bool) -> None:
         """Refuse a multi-document write that must not be repeated; put in the time limit."""
         if not (self._client._has_worked or conn.is_repl or conn.is_mongos):
-            _log.warning("%s is a standalone server: writes cannot be retried. Start mongod with --replSet", conn.address)
+            _log.warning(
+                "%s is a standalone server: writes cannot be retried. Start mongod with --replSet",
+                conn.address,
+            )
         if self._number is None and not numbered and not self._is_read:
             self._refuse_repetition(command)
         self.is_sent = True
@@ -89,12 +104,16 @@ class _Call(_driver.Sending):
         if not is_again:  # each command of a bulk has its own time
             self._number = number
             self._deadline = time.monotonic() + max(self._patience, 3 * self._socket_timeout)
-        if self._socket_timeout and command.get("maxTimeMS", self._limit) == self._limit:  # else it is the user's
+        if (
+            self._socket_timeout and command.get("maxTimeMS", self._limit) == self._limit
+        ):  # else it is the user's
             self._limit = command["maxTimeMS"] = self._limit_of(command, is_again=is_again)
             if self._limit is None:
                 del command["maxTimeMS"]
         is_unordered_insert = self._bulk and not self._bulk.ordered and "insert" in command
-        self._may_repeat = self._is_read or (numbered and (not is_unordered_insert or conn.max_wire_version >= _REPORTS_AGAIN))
+        self._may_repeat = self._is_read or (
+            numbered and (not is_unordered_insert or conn.max_wire_version >= _REPORTS_AGAIN)
+        )
 
     def heard(self, _reply: Mapping[str, Any]) -> None:
         """Note that the client is logged in."""
@@ -118,7 +137,9 @@ class _Call(_driver.Sending):
         else:
             operations = [*command.get("updates", ()), *command.get("deletes", ())]
         if any(map(is_multi, operations)):
-            collection = self._bulk.collection if self._bulk else _driver.closure_of(self.function)["self"]
+            collection = (
+                self._bulk.collection if self._bulk else _driver.closure_of(self.function)["self"]
+            )
             self._multi_write = MultiWrite(collection, operations, command.get("let"))
             self._multi_write.check()
 
@@ -134,9 +155,17 @@ class _Call(_driver.Sending):
         """Wait and get ready for another attempt, or raise what leaves."""
         if self._limit and getattr(exc, "code", None) == STOPPED:
             # As a write concern error it means: applied, but no longer waited for the other nodes. The same write again waits.
-            stopped, exc = exc, NetworkTimeout("it took longer than the socket timeout and was stopped on the server")
+            stopped, exc = (
+                exc,
+                NetworkTimeout(
+                    "it took longer than the socket timeout and was stopped on the server"
+                ),
+            )
             exc.__cause__ = stopped
-        for error in (self._last_error, exc):  # the driver's second attempt may hide the error of its first
+        for error in (
+            self._last_error,
+            exc,
+        ):  # the driver's second attempt may hide the error of its first
             if isinstance(error, ConnectionFailure):
                 self._network_error = error
         may_help = self._may_help(exc)
@@ -148,7 +177,9 @@ class _Call(_driver.Sending):
                 with pymongo.timeout(max(self._deadline - time.monotonic(), 0.001)):
                     yield self._get_server
                     if isinstance(exc, NetworkTimeout) and not self._is_read:
-                        yield from end_left(self._client)  # one of them may hold what this write needs
+                        yield from end_left(
+                            self._client
+                        )  # one of them may hold what this write needs
                 return self.again(exc)
             except PyMongoError:
                 pass  # there is none, or the client was closed
@@ -160,7 +191,9 @@ class _Call(_driver.Sending):
         elif self._multi_write:
             is_in_doubt = yield from self._remember_if_begun(self._multi_write, exc)
         if is_in_doubt:
-            exc.add_note("saferetry: this write may have taken effect in part or whole. It was not repeated.")
+            exc.add_note(
+                "saferetry: this write may have taken effect in part or whole. It was not repeated."
+            )
         if isinstance(exc, ConnectionFailure):
             if self._may_repeat:
                 exc.add_note(f"saferetry: {self._what_was_done()}")
@@ -191,7 +224,9 @@ class _Call(_driver.Sending):
         if self._is_read:
             return f"retried for {seconds:.1f} s."
         each = "each part of it" if self._bulk else "it"
-        return f"retried for {seconds:.1f} s as the same write: {each} took effect once or not at all."
+        return (
+            f"retried for {seconds:.1f} s as the same write: {each} took effect once or not at all."
+        )
 
     def _tell(self, kind: events.Kind, exc: Exception) -> None:
         name = getattr(self._operation, "value", self._operation)  # newer drivers have an enum
@@ -207,16 +242,27 @@ def _in_time(seconds: float, steps: Steps[Any]) -> Steps[Any]:
 def has_one_reply(command: Mapping[str, Any], operation: str) -> bool:
     """Tell whether a read is over with its first reply: a limit on a cursor would count over all its batches."""
     name = next(iter(command))
-    return name in ("count", "distinct") or "singleBatch" in command or (name == "aggregate" and operation == "count")
+    return (
+        name in ("count", "distinct")
+        or "singleBatch" in command
+        or (name == "aggregate" and operation == "count")
+    )
 
 
 def _is_in_doubt(exc: PyMongoError) -> bool:
     """Tell whether a write that was sent once may have taken effect."""
     code = (getattr(exc, "details", None) or {}).get("code")
-    return isinstance(exc, WriteConcernError) or code in _HALF_DONE or (isinstance(exc, ConnectionFailure) and code is None)
+    return (
+        isinstance(exc, WriteConcernError)
+        or code in _HALF_DONE
+        or (isinstance(exc, ConnectionFailure) and code is None)
+    )
 
 
-_CALLS = {half: type("Call", (_Call, half.retryable), {"half": half}) for half in (_driver.THREADS, _driver.ASYNCIO)}
+_CALLS = {
+    half: type("Call", (_Call, half.retryable), {"half": half})
+    for half in (_driver.THREADS, _driver.ASYNCIO)
+}
 
 
 class _SameWriteAgain:
@@ -231,13 +277,20 @@ class _SameWriteAgain:
 
         def __init__(self, *args: Any, saferetry: Settings | None = None, **kwargs: Any) -> None:
             self._saferetry = Settings() if saferetry is None else saferetry
-            require(isinstance(self._saferetry, Settings), "MongoClient(saferetry=...) takes saferetry.Settings(retry_ms=...)")
+            require(
+                isinstance(self._saferetry, Settings),
+                "MongoClient(saferetry=...) takes saferetry.Settings(retry_ms=...)",
+            )
             given = " ".join(map(str, (*args[:1], kwargs.get("host"), *kwargs)))
-            if self._saferetry.socket_timeout_ms and not re.search(r"\b(socket)?timeoutms", given, re.IGNORECASE):
+            if self._saferetry.socket_timeout_ms and not re.search(
+                r"\b(socket)?timeoutms", given, re.IGNORECASE
+            ):
                 kwargs["socketTimeoutMS"] = self._saferetry.socket_timeout_ms
             super().__init__(*args, **kwargs)
             if not self.options.retry_writes:
-                _log.warning("retryWrites=false in the URI: a lost reply may double a write. Leave it out")
+                _log.warning(
+                    "retryWrites=false in the URI: a lost reply may double a write. Leave it out"
+                )
             options, patience = self.options, self._saferetry.retry_ms / 1000
             patience = min(patience, options.server_selection_timeout)
             self._times = patience, (patience and options.pool_options.socket_timeout) or 0.0
@@ -247,7 +300,9 @@ class _SameWriteAgain:
         half = _driver.half_of(self)
         return half.session(self, half.unused(), SessionOptions(**options), implicit)
 
-    def _retry_internal(self, func: Any, session: Any, bulk: Any, operation: Any, **rest: Any) -> Any:
+    def _retry_internal(
+        self, func: Any, session: Any, bulk: Any, operation: Any, **rest: Any
+    ) -> Any:
         """Make a call: as part of a record, or as the same write again, or leave it to the driver."""
         half = _driver.half_of(self)
         sent = _driver.whole(func, bulk) if hasattr(bulk, "collection") else func
@@ -256,16 +311,22 @@ class _SameWriteAgain:
             self._saferetry.disabled
             or session is None
             or is_users
-            or (rest.get("is_read") and not rest["retryable"])  # also `db.command`, `$out` and `$merge`
+            or (
+                rest.get("is_read") and not rest["retryable"]
+            )  # also `db.command`, `$out` and `$merge`
             or (bulk is not None and sent is func)  # client.bulk_write
         )
         if not is_drivers:
             steps = _CALLS[half](self, sent, bulk, operation, session=session, **rest).steps()
-            return half.play(steps if self.options.timeout is None else _in_time(self.options.timeout, steps))  # type: ignore[attr-defined]
+            return half.play(
+                steps if self.options.timeout is None else _in_time(self.options.timeout, steps)
+            )  # type: ignore[attr-defined]
         arguments = {"session": session, "bulk": bulk, "operation": operation, **rest}
         drivers = partial(super()._retry_internal, sent, **arguments)  # type: ignore[misc]
         if record := _joining.record_of(session):
-            return _joining.play_outside(record.statement(drivers, {"func": func, **arguments}), self)
+            return _joining.play_outside(
+                record.statement(drivers, {"func": func, **arguments}), self
+            )
         if is_users and (record := _joining.around.get()) and record.session_for(self):
             raise record.refuse(*_joining.OWN_SESSION)
         return drivers()

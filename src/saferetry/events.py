@@ -12,8 +12,15 @@ from typing import Literal
 
 from pymongo.errors import OperationFailure
 
-Kind = Literal["resent", "gave_up", "refused", "again", "skipped", "done", "failed", "paused", "stopped"]
-_HARMLESS = {"resent": logging.INFO, "again": logging.INFO, "skipped": logging.DEBUG, "done": logging.DEBUG}
+Kind = Literal[
+    "resent", "gave_up", "refused", "again", "skipped", "done", "failed", "paused", "stopped"
+]
+_HARMLESS = {
+    "resent": logging.INFO,
+    "again": logging.INFO,
+    "skipped": logging.DEBUG,
+    "done": logging.DEBUG,
+}
 _log = logging.getLogger("saferetry")
 
 
@@ -60,7 +67,14 @@ def listen(callback: Callback) -> Callable[[], None]:
     return partial(_listeners.discard, callback)
 
 
-def tell(kind: Kind, *, app: str | None, handler: str | None, seconds: float, exc: BaseException | None = None) -> None:
+def tell(
+    kind: Kind,
+    *,
+    app: str | None,
+    handler: str | None,
+    seconds: float,
+    exc: BaseException | None = None,
+) -> None:
     """Log an event and hand it to those who listen; but not those of a listener, or of a log in MongoDB, that writes itself."""
     if not _is_quiet.get():
         with quietly():
@@ -77,7 +91,9 @@ def quietly() -> Iterator[None]:
         _is_quiet.reset(token)
 
 
-def _tell(kind: Kind, app: str | None, handler: str | None, seconds: float, exc: BaseException | None) -> None:
+def _tell(
+    kind: Kind, app: str | None, handler: str | None, seconds: float, exc: BaseException | None
+) -> None:
     code = exc.code if isinstance(exc, OperationFailure) else None
     error = None if exc is None else type(exc).__name__
     event = Event(kind=kind, app=app, handler=handler, seconds=seconds, code=code, error=error)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from saferetry import events
-from saferetry._checks import extra
+from saferetry._validation import extra
 
 if TYPE_CHECKING:
     from opentelemetry.metrics import Meter
@@ -35,8 +35,12 @@ def to_prometheus(registry: CollectorRegistry | None = None) -> None:
         from prometheus_client import REGISTRY, Counter, Histogram  # noqa: PLC0415 - of the extra
 
     where = registry or REGISTRY
-    count = Counter("saferetry_events", _EVENTS, ("kind", "app", "handler", "error"), registry=where)
-    took = Histogram("saferetry_record_seconds", _TOOK, ("app", "handler"), registry=where, buckets=_SECONDS)
+    count = Counter(
+        "saferetry_events", _EVENTS, ("kind", "app", "handler", "error"), registry=where
+    )
+    took = Histogram(
+        "saferetry_record_seconds", _TOOK, ("app", "handler"), registry=where, buckets=_SECONDS
+    )
     _listen(
         lambda labels: count.labels(**labels).inc(),
         lambda labels, seconds: took.labels(**labels).observe(seconds),
@@ -54,11 +58,20 @@ def to_opentelemetry(meter: Meter | None = None) -> None:
 
     meter = meter or get_meter("saferetry")
     count = meter.create_counter("saferetry.events", description=_EVENTS)
-    took = meter.create_histogram("saferetry.record", unit="s", description=_TOOK, explicit_bucket_boundaries_advisory=_SECONDS)
-    _listen(lambda labels: count.add(1, labels), lambda labels, seconds: took.record(seconds, labels))
+    took = meter.create_histogram(
+        "saferetry.record",
+        unit="s",
+        description=_TOOK,
+        explicit_bucket_boundaries_advisory=_SECONDS,
+    )
+    _listen(
+        lambda labels: count.add(1, labels), lambda labels, seconds: took.record(seconds, labels)
+    )
 
 
-def _listen(count: Callable[[dict[str, str]], Any], took: Callable[[dict[str, str], float], Any]) -> None:
+def _listen(
+    count: Callable[[dict[str, str]], Any], took: Callable[[dict[str, str], float], Any]
+) -> None:
     def note(event: events.Event) -> None:
         labels = {"app": event.app or "", "handler": event.handler or ""}
         count({**labels, "kind": event.kind, "error": event.error or ""})

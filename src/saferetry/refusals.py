@@ -37,7 +37,9 @@ class _Doubts(threading.local):
     """Multi-document writes of this thread that ended without a known outcome."""
 
     def __init__(self) -> None:
-        self.known: list[tuple[bytes, Any, float]] = []  # the write, whose it was (a task, or None), and until when
+        self.known: list[
+            tuple[bytes, Any, float]
+        ] = []  # the write, whose it was (a task, or None), and until when
 
 
 _doubts = _Doubts()
@@ -53,7 +55,11 @@ class MultiWrite:
     """
 
     def __init__(self, collection: Any, operations: list[Any], let: Any) -> None:
-        self._collection, self._operations, self._let = collection, operations, {"let": let} if let else {}
+        self._collection, self._operations, self._let = (
+            collection,
+            operations,
+            {"let": let} if let else {},
+        )
         # Not the client: a loop may make one for each try.
         servers = sorted(collection.database.client.topology_description.server_descriptions())
         self._place = f"{servers} {collection.full_name}"
@@ -99,12 +105,20 @@ class MultiWrite:
             return True
         refused = [self._operations[error["index"]] for error in counts["writeErrors"]]
         updates = [
-            {**each, "q": {**each["q"], "$and": [*each["q"].get("$and", ()), {"_id": {"$in": []}}]}, "upsert": False}
+            {
+                **each,
+                "q": {**each["q"], "$and": [*each["q"].get("$and", ()), {"_id": {"$in": []}}]},
+                "upsert": False,
+            }
             for each in refused
             if is_multi(each) and "u" in each
         ]
         if updates:
-            ask = partial(self._collection.database.command, codec_options=self._collection.codec_options, **self._let)
+            ask = partial(
+                self._collection.database.command,
+                codec_options=self._collection.codec_options,
+                **self._let,
+            )
             question = {"updates": updates, "ordered": False, "writeConcern": {"w": 1}}
             try:
                 answer = yield partial(ask, "update", self._collection.name, **question)
@@ -125,7 +139,11 @@ def what_adds_up(namespace: str, operations: Iterable[Any]) -> bytes:
     """
     operations = list(operations)
     try:
-        parts = operations if _meet(operations) else [part for each in operations if (part := _part(each))]
+        parts = (
+            operations
+            if _meet(operations)
+            else [part for each in operations if (part := _part(each))]
+        )
     except (AttributeError, TypeError, ValueError):
         return b""  # the server will refuse it
     text = repr((namespace, _lasting(parts)))
@@ -152,20 +170,28 @@ def _is_new(value: Any) -> bool:
         if isinstance(value, ObjectId):
             value = value.generation_time
         if isinstance(value, dt.datetime):
-            zones = (value.tzinfo,) if value.tzinfo else (None, dt.UTC)  # local time, or UTC as `utcnow` gives it
+            zones = (
+                (value.tzinfo,) if value.tzinfo else (None, dt.UTC)
+            )  # local time, or UTC as `utcnow` gives it
             return any(_is_new(value.replace(tzinfo=zone).timestamp()) for zone in zones)
     except (ValueError, OverflowError):
         return False
-    return isinstance(value, int | float) and any(abs(time.time() - value / unit) < _NEW for unit in (1, 1_000))
+    return isinstance(value, int | float) and any(
+        abs(time.time() - value / unit) < _NEW for unit in (1, 1_000)
+    )
 
 
 def _meet(operations: list[Any]) -> bool:
     """Tell whether one operation of a bulk changes what another one selects: a second run finds what it has left."""
     writes = [each for each in operations if "q" in each]
-    selected = [_fields([each["q"], _renamed(each)]) if is_multi(each) else set() for each in writes]
+    selected = [
+        _fields([each["q"], _renamed(each)]) if is_multi(each) else set() for each in writes
+    ]
     by = Counter(chain.from_iterable(selected))  # how many operations select by a field
     return any(
-        by[field] > (field in own) for each, own in zip(writes, selected, strict=True) for field in _fields(each.get("u"))
+        by[field] > (field in own)
+        for each, own in zip(writes, selected, strict=True)
+        for field in _fields(each.get("u"))
     )
 
 
@@ -181,7 +207,9 @@ def _fields(value: Any) -> set[str]:
     if not isinstance(value, Mapping):
         return set()
     names = {*value, *value.get("$rename", {}).values()}
-    return {name.split(".")[0] for name in names if not name.startswith("$")}.union(*map(_fields, value.values()))
+    return {name.split(".")[0] for name in names if not name.startswith("$")}.union(
+        *map(_fields, value.values())
+    )
 
 
 def is_multi(operation: Mapping[str, Any]) -> bool:
@@ -197,26 +225,44 @@ def _part(operation: Mapping[str, Any]) -> Any:
     if not isinstance(update, Mapping):
         return operation  # a pipeline: it may do anything
     has_operators = all(name.startswith("$") for name in update)
-    finds_it_again = "u" in operation and has_operators and not _fields(query) & _fields(update) and _is_plain(query)
+    finds_it_again = (
+        "u" in operation
+        and has_operators
+        and not _fields(query) & _fields(update)
+        and _is_plain(query)
+    )
     if not is_multi(operation) and isinstance(query.get("_id", {}), Mapping) and not finds_it_again:
         return operation  # one document, and then another one
-    if (operation.get("upsert") and not finds_it_again) or len(operation.get("arrayFilters") or ()) > 1:
+    if (operation.get("upsert") and not finds_it_again) or len(
+        operation.get("arrayFilters") or ()
+    ) > 1:
         return operation  # it may insert what its filter does not find the next time, or one filter finds what another made
     if is_multi(operation) and _leaves(query, update.get("$set", {})):
         return None
-    added = {name: fields for name, fields in update.items() if name.startswith("$") and _adds_up(name, fields)}
+    added = {
+        name: fields
+        for name, fields in update.items()
+        if name.startswith("$") and _adds_up(name, fields)
+    }
     return {"q": query, "u": added} if added else None
 
 
 def _leaves(query: Mapping[str, Any], to: Mapping[str, Any]) -> bool:
     """Tell whether a filter no longer finds what was set to these values; it finds a list by its members."""
-    changed = [name for name, value in query.items() if to.get(name, value) != value and not isinstance(to[name], list)]
+    changed = [
+        name
+        for name, value in query.items()
+        if to.get(name, value) != value and not isinstance(to[name], list)
+    ]
     return any(_is_plain({name: query[name]}) for name in changed)
 
 
 def _is_plain(query: Mapping[str, Any]) -> bool:
     """Tell whether a filter only names values."""
-    return not any(name.startswith("$") or isinstance(value, Mapping | re.Pattern | Regex) for name, value in query.items())
+    return not any(
+        name.startswith("$") or isinstance(value, Mapping | re.Pattern | Regex)
+        for name, value in query.items()
+    )
 
 
 def _adds_up(operator: str, fields: Any) -> bool:

@@ -24,7 +24,9 @@ def _setting(name: str, default: int, *, least: int = 0, most: int = 2**31 - 1) 
         except environs.EnvError:
             return env.str(name)  # what was written there, for the message
 
-    return field(default_factory=read, metadata={"default": default, "range": range(least, most + 1)})
+    return field(
+        default_factory=read, metadata={"default": default, "range": range(least, most + 1)}
+    )
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -58,14 +60,28 @@ class Settings:
     def __post_init__(self) -> None:
         """Refuse what cannot be used, all in one error; but the switch works whatever else is wrong."""
         known = [f"SAFERETRY_{each.name.upper()}" for each in fields(self)]
-        if unknown := [name for name in os.environ if name.startswith("SAFERETRY_") and name not in known]:
-            _log.warning("%s is no setting, so nothing reads it. There are %s", unknown[0], ", ".join(known))
+        if unknown := [
+            name for name in os.environ if name.startswith("SAFERETRY_") and name not in known
+        ]:
+            _log.warning(
+                "%s is no setting, so nothing reads it. There are %s", unknown[0], ", ".join(known)
+            )
         wrong = []
         for each in fields(self):
-            value, default, usable = getattr(self, each.name), each.metadata["default"], each.metadata["range"]
+            value, default, usable = (
+                getattr(self, each.name),
+                each.metadata["default"],
+                each.metadata["range"],
+            )
             if type(value) is not type(default) or value not in usable:
-                needed = "true or false" if isinstance(default, bool) else f"a whole number from {usable[0]} to {usable[-1]}"
-                wrong.append(f"{each.name} (SAFERETRY_{each.name.upper()}) must be {needed}, not {value!r}")
+                needed = (
+                    "true or false"
+                    if isinstance(default, bool)
+                    else f"a whole number from {usable[0]} to {usable[-1]}"
+                )
+                wrong.append(
+                    f"{each.name} (SAFERETRY_{each.name.upper()}) must be {needed}, not {value!r}"
+                )
                 object.__setattr__(self, each.name, default)
         if wrong and not self.disabled:
             raise ConfigurationError("; ".join(wrong))

@@ -20,10 +20,10 @@ from bson.binary import STANDARD
 from bson.codec_options import CodecOptions
 from pymongo.errors import AutoReconnect, OperationFailure
 
-from saferetry._checks import extra
 from saferetry._driver import half_of, is_async
 from saferetry._joining import join_records
 from saferetry._steps import Pause, Steps
+from saferetry._validation import extra
 from saferetry.calls import copied
 from saferetry.client import AsyncMongoClient, MongoClient
 from saferetry.errors import ConfigurationError
@@ -36,16 +36,48 @@ from saferetry.settings import Settings
 with extra("testing"):
     import mongomock
 
-_WITHOUT_EFFECT = ("comment", "hint", "maxTimeMS", "read_concern", "read_preference", "write_concern")
+_WITHOUT_EFFECT = (
+    "comment",
+    "hint",
+    "maxTimeMS",
+    "read_concern",
+    "read_preference",
+    "write_concern",
+)
 _WRITES = ("insert_", "update_", "replace_", "delete_", "bulk_", "find_one_and_")
-_REFUSED_IN_RECORDS = ("command", "drop", "estimated_", "list_collection", "list_database", "rename", "server_info")
-_NOT_AWAITED = ("batch_size", "clone", "find", "hint", "limit", "max_time_ms", "rewind", "skip", "sort", "with_options")
+_REFUSED_IN_RECORDS = (
+    "command",
+    "drop",
+    "estimated_",
+    "list_collection",
+    "list_database",
+    "rename",
+    "server_info",
+)
+_NOT_AWAITED = (
+    "batch_size",
+    "clone",
+    "find",
+    "hint",
+    "limit",
+    "max_time_ms",
+    "rewind",
+    "skip",
+    "sort",
+    "with_options",
+)
 _one_call = threading.Lock()  # at a time
 join_records()  # `MockClient` takes over what this changes
 
 
-def _known(arguments: Mapping[str, Any]) -> dict[str, Any]:  # by mongomock, which refuses others even without effect
-    return {name: value for name, value in arguments.items() if value is not None and name not in _WITHOUT_EFFECT}
+def _known(
+    arguments: Mapping[str, Any],
+) -> dict[str, Any]:  # by mongomock, which refuses others even without effect
+    return {
+        name: value
+        for name, value in arguments.items()
+        if value is not None and name not in _WITHOUT_EFFECT
+    }
 
 
 # mongomock 4.3 also refuses UUIDs, and updates in bulks, which have the argument `sort` since PyMongo 4.11.
@@ -53,7 +85,9 @@ _encode = partial(bson.encode, codec_options=CodecOptions(uuid_representation=ST
 mongomock.codec_options.CodecOptions = CodecOptions  # type: ignore[attr-defined]  # modules that its types leave out
 mongomock.collection.BSON = mock.Mock(encode=_encode)  # type: ignore[attr-defined]
 for _name in ("BulkOperationBuilder.add_update", "BulkOperationBuilder.add_replace"):
-    wrapt.wrap_function_wrapper("mongomock.collection", _name, lambda call, _, args, kwargs: call(*args, **_known(kwargs)))
+    wrapt.wrap_function_wrapper(
+        "mongomock.collection", _name, lambda call, _, args, kwargs: call(*args, **_known(kwargs))
+    )
 
 
 class _Transaction:
@@ -62,12 +96,16 @@ class _Transaction:
     was_asked = True  # so a record that has only read looks whether another one has done its work
 
     def __init__(self, client: Any, record: str, patience: Any) -> None:
-        self.session = SimpleNamespace(owner=self, client=client, operation_time=None, _implicit=False)
+        self.session = SimpleNamespace(
+            owner=self, client=client, operation_time=None, _implicit=False
+        )
         self.inner, self.trouble = set[str](), Trouble.NONE
         self.error: BaseException | None = None
         self.patience = patience
         self._record, self._queue = record, client._self_queue
-        self._writes: list[tuple[frozenset[object], dict[Any, Any], dict[Any, Any]]] = []  # whose, where, what was there before
+        self._writes: list[
+            tuple[frozenset[object], dict[Any, Any], dict[Any, Any]]
+        ] = []  # whose, where, what was there before
 
     def wrote(self, call: object) -> int:
         return sum(bool(changed) for calls, _, changed in self._writes if call in calls)
@@ -88,7 +126,11 @@ class _Transaction:
         try:
             return call()
         finally:
-            changed = {key: before.get(key) for key in before | documents if before.get(key) != documents.get(key)}
+            changed = {
+                key: before.get(key)
+                for key in before | documents
+                if before.get(key) != documents.get(key)
+            }
             self._writes.append((running.get() | {self._record}, documents, changed))
 
     def undo(self, call: object, _error: BaseException | None = None) -> None:
@@ -129,7 +171,9 @@ class _Face(_Proxy):  # type: ignore[misc]
         found = getattr(self.__wrapped__, name)
         if not inspect.ismethod(found):
             return self._face(found)
-        is_awaited = is_async(self._self_client) and name not in _NOT_AWAITED and not name.startswith("get_")
+        is_awaited = (
+            is_async(self._self_client) and name not in _NOT_AWAITED and not name.startswith("get_")
+        )
         return partial(_later, self._call, found) if is_awaited else partial(self._call, found)
 
     def __getitem__(self, key: Any) -> Any:
@@ -149,15 +193,21 @@ class _Face(_Proxy):  # type: ignore[misc]
     def _face(self, found: Any) -> Any:
         if isinstance(found, mongomock.MongoClient):
             return self._self_client
-        is_mongomocks = type(found).__module__.startswith("mongomock.") or inspect.isgenerator(found)
+        is_mongomocks = type(found).__module__.startswith("mongomock.") or inspect.isgenerator(
+            found
+        )
         return _Face(found, self._self_client) if is_mongomocks else found
 
-    def _call(self, method: Callable[..., Any], *args: Any, session: Any = None, **kwargs: Any) -> Any:
+    def _call(
+        self, method: Callable[..., Any], *args: Any, session: Any = None, **kwargs: Any
+    ) -> Any:
         """Make a call, as part of the record around it if there is one."""
         name, call = method.__name__, partial(method, *args, **_known(kwargs))
         session = session or self._self_client._get_bound_session()
         if session and name.startswith(_REFUSED_IN_RECORDS):
-            error = OperationFailure(f"Cannot run {name!r} in a multi-document transaction", NOT_IN_TRANSACTIONS)
+            error = OperationFailure(
+                f"Cannot run {name!r} in a multi-document transaction", NOT_IN_TRANSACTIONS
+            )
             session.owner.lose(Trouble.ERROR, error)
             raise error
         with _one_call:
@@ -191,7 +241,10 @@ class MockClient(_Face):
 
     def __init__(self, host: str = "mongodb://localhost/test", **options: Any) -> None:
         super().__init__(mongomock.MongoClient(host, **options), self)
-        self._saferetry, self.topology_description = Settings(record_ms=1_000), mock.Mock(server_descriptions=dict)
+        self._saferetry, self.topology_description = (
+            Settings(record_ms=1_000),
+            mock.Mock(server_descriptions=dict),
+        )
         self._self_queue = list[_Transaction]()  # the first one is at work
 
 
@@ -216,9 +269,13 @@ def deliver_twice(handler: Callable[..., Any], *args: Any, **kwargs: Any) -> Any
     """
     decoration = getattr(handler, "_self_wrapper", None)
     if decoration is None:
-        raise ConfigurationError(f"deliver_twice needs a function decorated with @app.once, not {handler!r}")
+        raise ConfigurationError(
+            f"deliver_twice needs a function decorated with @app.once, not {handler!r}"
+        )
     client = decoration.func.__self__.client
-    return half_of(client).play(_deliver(client, handler.__name__, lambda: handler(*copied(args), **copied(kwargs))))
+    return half_of(client).play(
+        _deliver(client, handler.__name__, lambda: handler(*copied(args), **copied(kwargs)))
+    )
 
 
 def _deliver(client: Any, name: str, call: Callable[[], Any]) -> Steps[Any]:
@@ -243,7 +300,9 @@ def _deliver(client: Any, name: str, call: Callable[[], Any]) -> Steps[Any]:
         result = yield call
         yield call
     assert wrote, f"{name} did nothing: if this was done before, take a new key"
-    assert not wrote[2:], f"{name} ran again when it was delivered again: its key must be the same each time"
+    assert not wrote[2:], (
+        f"{name} ran again when it was delivered again: its key must be the same each time"
+    )
     assert wrote[1:] == wrote[:1], (
         f"{name} wrote {wrote[0]} times, and {sum(wrote[1:])} times when it ran again after that was undone: a cache or its "
         "object must not remember what it has written"
@@ -277,10 +336,17 @@ def lose_reply(client: Any, times: int = 2) -> Iterator[None]:
             refund("order-1", amount=5)
     """
     lost, is_final = list[Any](), dict[int, bool]()
-    send, receive = client._send_cluster_time, client._process_response  # called with each command and each reply
+    send, receive = (
+        client._send_cluster_time,
+        client._process_response,
+    )  # called with each command and each reply
 
     def sending(command: Mapping[str, Any], session: Any) -> None:
-        names = ("commitTransaction",) if "autocommit" in command else ("insert", "update", "delete", "findAndModify")
+        names = (
+            ("commitTransaction",)
+            if "autocommit" in command
+            else ("insert", "update", "delete", "findAndModify")
+        )
         is_final[id(session)] = next(iter(command)) in names
         send(command, session)
 
@@ -290,6 +356,9 @@ def lose_reply(client: Any, times: int = 2) -> Iterator[None]:
             raise AutoReconnect("connection closed: a test has lost the reply")
         return receive(reply, session)
 
-    with mock.patch.object(client, "_send_cluster_time", sending), mock.patch.object(client, "_process_response", receiving):
+    with (
+        mock.patch.object(client, "_send_cluster_time", sending),
+        mock.patch.object(client, "_process_response", receiving),
+    ):
         yield
     assert lost, "no reply was lost: this client sent no write to a server"

@@ -32,14 +32,24 @@ def main() -> int:
             for problem in part.wrong_cold_starts:
                 print(f"--seed {given.seed}: {problem}")
             print(*(f"left open: {transaction}\n" for transaction in part.left_open), end="")
-            print("  calls:", ", ".join(f"{count} {end}" for end, count in part.ends.most_common()), flush=True)
+            print(
+                "  calls:",
+                ", ".join(f"{count} {end}" for end, count in part.ends.most_common()),
+                flush=True,
+            )
             records += part.records
             cold_starts += part.cold_starts
             wrong += len(part.wrong) + len(part.wrong_cold_starts) + len(part.left_open)
-            plain += Counter(wrong=len(part.plain.wrong), records=part.plain.records) if part.plain else Counter()
+            plain += (
+                Counter(wrong=len(part.plain.wrong), records=part.plain.records)
+                if part.plain
+                else Counter()
+            )
             if given.faults and campaign.seen.total() >= given.faults:
                 break
-    print("  faults:", ", ".join(f"{count} {fault}" for fault, count in campaign.seen.most_common()))
+    print(
+        "  faults:", ", ".join(f"{count} {fault}" for fault, count in campaign.seen.most_common())
+    )
     faults, minutes = campaign.seen.total(), (time.monotonic() - began) / 60
     print(f"MongoDB {campaign.version}, nodes: {given.nodes}, PyMongo {pymongo.version}", end=": ")
     print(f"{wrong} wrong of {records} records and {cold_starts} cold starts", end=", ")

@@ -21,13 +21,13 @@ from gridfs import GridFSBucket
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
-from saferetry.lab.mongod import Mongod
-from saferetry.lab.process import LabError
-from saferetry.lab.replica_set import ReplicaSet
+from saferetry._demo.mongod import Mongod
+from saferetry._demo.process import LabError
 from tests.campaign import cold_starts
 from tests.campaign.network import Network
 from tests.campaign.oracle import Outcome, judge
 from tests.campaign.plans import MORTAL, WORKERS, Job
+from tests.support.replica_set import ReplicaSet
 
 _PART = 2_000  # records that are judged together
 _STOPPED = 1.0  # seconds that a process stands still at most
@@ -49,7 +49,9 @@ class Campaign:
         beside: the share of the records that plain PyMongo with a retry loop does too.
     """
 
-    def __init__(self, seed: int, *, nodes: int = 1, patience: float = 60.0, beside: float = 0.1) -> None:
+    def __init__(
+        self, seed: int, *, nodes: int = 1, patience: float = 60.0, beside: float = 0.1
+    ) -> None:
         self._seed, self._nodes, self._patience, self._beside = seed, nodes, patience, beside
         self.seen: Counter[str] = Counter()  # how many faults of each kind took place
         self._killed: set[str] = set()  # names of workers
@@ -59,11 +61,16 @@ class Campaign:
         with ExitStack() as stack:
             self._folder = Path(stack.enter_context(TemporaryDirectory(prefix="campaign-")))
             self._servers = ReplicaSet(self._nodes)
-            ways = {member.port: Network(member.port, self._folder, self.seen) for member in self._servers.members}
+            ways = {
+                member.port: Network(member.port, self._folder, self.seen)
+                for member in self._servers.members
+            }
             self._servers._proxies = ways  # type: ignore[assignment]  # in place of the lab's proxies
             stack.enter_context(self._servers)
             self._elsewhere = stack.enter_context(Mongod())
-            self._client = stack.enter_context(MongoClient[dict[str, Any]](self._servers.uri, w="majority"))
+            self._client = stack.enter_context(
+                MongoClient[dict[str, Any]](self._servers.uri, w="majority")
+            )
             self.version = self._client.server_info()["version"]
             self._client.admin.command("createUser", "worker", pwd="worker", roles=["root"])
             self._stack = stack.pop_all()
@@ -78,24 +85,46 @@ class Campaign:
             yield self._run_part(start, min(start + _PART, first + count), focus)
 
     def _run_part(self, first: int, end: int, focus: str) -> Outcome:
-        self._client.admin.command("killAllSessions", [])  # what is left of another part would hold up the next line
+        self._client.admin.command(
+            "killAllSessions", []
+        )  # what is left of another part would hold up the next line
         for name in ("once", "plain", "undisturbed"):
             self._client.drop_database(name)
             for collection in ("calls", "lines", "orders"):
                 self._client[name][collection].create_index("record")
-            GridFSBucket(self._client[name]).upload_from_stream_with_id(-1, "first", b"text")  # makes the bucket's indexes
+            GridFSBucket(self._client[name]).upload_from_stream_with_id(
+                -1, "first", b"text"
+            )  # makes the bucket's indexes
         for log in self._folder.glob("*.log"):
             log.unlink()
-        self._client.admin.command("setParameter", 1, transactionLifetimeLimitSeconds=600)  # nobody shall wait for that
+        self._client.admin.command(
+            "setParameter", 1, transactionLifetimeLimitSeconds=600
+        )  # nobody shall wait for that
         uri = self._servers.uri.replace("://", "://worker:worker@")
-        job = Job(self._seed, focus, 0, "once", uri, self._elsewhere.uri, str(self._folder), (first, end))
-        beside = replace(job, way="plain", numbers=(first, first + int((end - first) * self._beside)))
+        job = Job(
+            self._seed, focus, 0, "once", uri, self._elsewhere.uri, str(self._folder), (first, end)
+        )
+        beside = replace(
+            job, way="plain", numbers=(first, first + int((end - first) * self._beside))
+        )
         jobs = (job, beside)[: 2 if self._beside else 1]
-        starts = [] if focus else cold_starts.draw(self._seed, range(first, end), self._servers.uri, str(self._folder))
-        with ThreadPoolExecutor(1) as pool:  # one after another, during the workers' faults and failovers
+        starts = (
+            []
+            if focus
+            else cold_starts.draw(
+                self._seed, range(first, end), self._servers.uri, str(self._folder)
+            )
+        )
+        with ThreadPoolExecutor(
+            1
+        ) as pool:  # one after another, during the workers' faults and failovers
             outcomes = pool.map(cold_starts.run, starts)
-            self._work([replace(each, worker=worker) for worker in range(len(WORKERS)) for each in jobs])
-        problems = [cold_starts.problem(self._client, *each) for each in zip(starts, outcomes, strict=True)]
+            self._work(
+                [replace(each, worker=worker) for worker in range(len(WORKERS)) for each in jobs]
+            )
+        problems = [
+            cold_starts.problem(self._client, *each) for each in zip(starts, outcomes, strict=True)
+        ]
         left_open = self._left_open()
         directly = f"mongodb://127.0.0.1:{self._servers.primary().port}/?directConnection=true"
         alone = replace(job, way="undisturbed", uri=directly)
@@ -115,7 +144,10 @@ class Campaign:
             open_now = self._client.admin.aggregate(_OPEN_TRANSACTIONS)
             found = [each for each in open_now if each.get("appName") not in self._killed]
             if not found or time.monotonic() > until:
-                return [f"{each.get('appName')} {each['lsid']['id']} {each['transaction']}" for each in found]
+                return [
+                    f"{each.get('appName')} {each['lsid']['id']} {each['transaction']}"
+                    for each in found
+                ]
             time.sleep(0.1)
 
     def _work(self, jobs: list[Job]) -> None:
@@ -126,11 +158,17 @@ class Campaign:
             while at_work:
                 time.sleep(0.02)
                 with contextlib.suppress(PyMongoError):
-                    self._client.once.prices.update_one({"_id": "changing"}, {"$inc": {"price": 1}}, upsert=True)
+                    self._client.once.prices.update_one(
+                        {"_id": "changing"}, {"$inc": {"price": 1}}, upsert=True
+                    )
                 if time.monotonic() - continued > _STOPPED:
                     continued = time.monotonic()
                     self._look_after(at_work)
-                if self._nodes > 1 and jobs[0].way == "once" and time.monotonic() - self._failed_over > _FAILOVER:
+                if (
+                    self._nodes > 1
+                    and jobs[0].way == "once"
+                    and time.monotonic() - self._failed_over > _FAILOVER
+                ):
                     with contextlib.suppress(LabError):  # a member is still busy with the last one
                         self._fail_over()
                     self._failed_over = time.monotonic()
@@ -139,7 +177,9 @@ class Campaign:
                         del at_work[process]
                         if code == -signal.SIGKILL:
                             self._killed |= {job.app_name}
-                            at_work[_start(replace(job, life=job.life + 1))] = replace(job, life=job.life + 1)
+                            at_work[_start(replace(job, life=job.life + 1))] = replace(
+                                job, life=job.life + 1
+                            )
                         elif code:
                             raise RuntimeError(f"a worker ended with {code}")
         finally:
@@ -169,4 +209,6 @@ class Campaign:
 def _start(job: Job) -> subprocess.Popen[bytes]:
     job.log.touch()
     command = [sys.executable, "-m", "tests.campaign.worker", json.dumps(asdict(job))]
-    return subprocess.Popen(command, start_new_session=True)  # else the kernel may hang up on one that stands still
+    return subprocess.Popen(
+        command, start_new_session=True
+    )  # else the kernel may hang up on one that stands still

@@ -25,7 +25,9 @@ _FIRST_CALLS = {  # in the order in which they run, with how each must end
 
 def draw(seed, records, uri, folder):
     """Draw the cold starts that accompany a range of records: every first call, sync and async, in each round."""
-    rounds = [number // _RECORDS_PER_ROUND for number in records if number % _RECORDS_PER_ROUND == 0]
+    rounds = [
+        number // _RECORDS_PER_ROUND for number in records if number % _RECORDS_PER_ROUND == 0
+    ]
     starts = []
     for number, api, first_call in product(rounds, ("sync", "async"), _FIRST_CALLS):
         name = f"cold start {number}, {api}, {first_call}"
@@ -53,4 +55,8 @@ def problem(client, start, outcomes):
         and handled == (1 if start.first_call == "commits" else 0)
         and stored == list(range(PLAIN_WRITES))
     )
-    return "" if is_right else f"{start.name}: saw {outcomes}; the handler left {handled}, the plain writes {stored}"
+    return (
+        ""
+        if is_right
+        else f"{start.name}: saw {outcomes}; the handler left {handled}, the plain writes {stored}"
+    )

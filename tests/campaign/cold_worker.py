@@ -31,7 +31,9 @@ class ColdStart:
     is_async: bool
     key: str
     first_call: str
-    lost_replies: list[int]  # the positions, among all its commands, of those whose replies are lost
+    lost_replies: list[
+        int
+    ]  # the positions, among all its commands, of those whose replies are lost
 
 
 class LostReplies(CommandListener):
@@ -68,7 +70,9 @@ def create_handler(client, start):
             await handled.insert_one({"process": start.name})
         return finish()
 
-    return App("cold", client, database=DATABASE).once(key="key")(handle_async if start.is_async else handle)
+    return App("cold", client, database=DATABASE).once(key="key")(
+        handle_async if start.is_async else handle
+    )
 
 
 async def outcome_of(function, argument):
@@ -82,15 +86,23 @@ async def outcome_of(function, argument):
 
 async def run(start):
     client_class = AsyncMongoClient if start.is_async else MongoClient
-    client = client_class(start.uri, appName=start.name, w="majority", event_listeners=[LostReplies(start)])
+    client = client_class(
+        start.uri, appName=start.name, w="majority", event_listeners=[LostReplies(start)]
+    )
     print(await outcome_of(create_handler(client, start), start.key))
     for number in range(PLAIN_WRITES):
-        print(await outcome_of(client[DATABASE].plain.insert_one, {"process": start.name, "number": number}))
+        print(
+            await outcome_of(
+                client[DATABASE].plain.insert_one, {"process": start.name, "number": number}
+            )
+        )
     if start.is_async:
         await client.close()
 
 
 if __name__ == "__main__":
     logging.disable()
-    ctypes.CDLL(None).srand(os.getpid())  # the driver's request ids, which would be the same in each process
+    ctypes.CDLL(None).srand(
+        os.getpid()
+    )  # the driver's request ids, which would be the same in each process
     asyncio.run(run(ColdStart(**json.loads(sys.argv[1]))))

@@ -36,10 +36,17 @@ class Handler:
     name: str
     work: Work
     kinds: tuple[str, ...] = BOTH  # of workers that can run it
-    ways: tuple[str, ...] = ("record", "client")  # "client": without a record, each of its calls happens once
-    may_fail: tuple[str, ...] = ()  # the ways in which it may end with an error, and then leaves nothing
+    ways: tuple[str, ...] = (
+        "record",
+        "client",
+    )  # "client": without a record, each of its calls happens once
+    may_fail: tuple[
+        str, ...
+    ] = ()  # the ways in which it may end with an error, and then leaves nothing
     may_lack: bool = False  # part of its effects, as it does not wait for all that it starts
-    before: Work | None = None  # called with (shop, record) before each delivery, outside the record
+    before: Work | None = (
+        None  # called with (shop, record) before each delivery, outside the record
+    )
     on_failure: Work | None = None  # called with (shop, what `on_failure` gets)
 
 
@@ -110,7 +117,11 @@ class Shop:
     async def counts_in_a_hot_document(self, record: int, lines: list[str]) -> Any:
         await done(self.orders.insert_one({"record": record}))
         await done(
-            self.hot.update_one({"_id": record // 200}, {"$inc": {"count": 1}, "$push": {"records": record}}, upsert=True)
+            self.hot.update_one(
+                {"_id": record // 200},
+                {"$inc": {"count": 1}, "$push": {"records": record}},
+                upsert=True,
+            )
         )
         return len(lines)
 
@@ -126,7 +137,12 @@ class Shop:
     async def collects_in_memory(self, record: int, lines: list[str]) -> Any:
         found = [{"record": record, "line": line} for line in lines]
         await done(self.orders.insert_one({"record": record}))
-        found.append({"record": record, "orders": await done(self.orders.count_documents({"record": record}))})
+        found.append(
+            {
+                "record": record,
+                "orders": await done(self.orders.count_documents({"record": record})),
+            }
+        )
         return len((await done(self.lines.insert_many(found))).inserted_ids)
 
     @drawn()
@@ -172,7 +188,9 @@ class Shop:
     @drawn()
     async def loops_until_it_works(self, record: int, lines: list[str]) -> None:
         for line in [*lines, record]:
-            await self.until_it_works(partial(lambda line: self.lines.insert_one({"record": record, "line": line}), line))
+            await self.until_it_works(
+                partial(lambda line: self.lines.insert_one({"record": record, "line": line}), line)
+            )
 
     @drawn(ways=RECORD)
     async def fails_halfway(self, record: int, lines: list[str]) -> None:
@@ -205,7 +223,9 @@ class Shop:
             with suppress(InvalidDocument, OverflowError):
                 await done(self.orders.insert_many([document]))
 
-    @drawn(ways=RECORD, may_fail=RECORD)  # the client alone does not repeat unordered inserts on servers before 5.0
+    @drawn(
+        ways=RECORD, may_fail=RECORD
+    )  # the client alone does not repeat unordered inserts on servers before 5.0
     async def ignores_duplicates_in_bulk(self, record: int, lines: list[str]) -> None:
         documents = [{"_id": line, "record": record} for line in [record, *lines, *lines]]
         try:
@@ -217,24 +237,38 @@ class Shop:
     async def ignores_what_is_refused(self, record: int, lines: list[str]) -> None:
         await done(self.orders.insert_one({"record": record}))
         with suppress(Exception):
-            await done(self.database.command("ping") if record % 2 else self.rival.lines.insert_one({"record": record}))
+            await done(
+                self.database.command("ping")
+                if record % 2
+                else self.rival.lines.insert_one({"record": record})
+            )
 
     @drawn(may_lack=True, may_fail=CLIENT)
     async def repeats_a_write_to_many(self, record: int, lines: list[str]) -> None:
         await done(self.orders.insert_many([{"record": record, "times": 1} for _ in range(3)]))
-        await self.until_it_works(partial(self.orders.update_many, {"record": record}, {"$inc": {"times": 1}}))
+        await self.until_it_works(
+            partial(self.orders.update_many, {"record": record}, {"$inc": {"times": 1}})
+        )
 
     @drawn(ways=CLIENT)
     async def writes_for_longer_than_the_socket_waits(self, record: int, lines: list[str]) -> Any:
         await done(self.orders.insert_one({"record": record, "times": 1}))
-        slow = {"record": record, "$where": "sleep(1500) || true"} if self.is_hurried and not record % 5 else {"record": record}
+        slow = (
+            {"record": record, "$where": "sleep(1500) || true"}
+            if self.is_hurried and not record % 5
+            else {"record": record}
+        )
         return (await done(self.orders.update_one(slow, {"$inc": {"times": 1}}))).modified_count
 
     @drawn(may_fail=RECORD)
     async def gives_up_a_slow_read(self, record: int, lines: list[str]) -> None:
         await done(self.orders.insert_one({"record": record}))
         with suppress(ExecutionTimeout):
-            await done(self.orders.find_one({"record": record, "$where": "sleep(200) || true"}, max_time_ms=20))
+            await done(
+                self.orders.find_one(
+                    {"record": record, "$where": "sleep(200) || true"}, max_time_ms=20
+                )
+            )
         await done(self.lines.insert_one({"record": record}))
 
     @drawn()
@@ -246,13 +280,17 @@ class Shop:
     @drawn(ways=RECORD)
     async def reads_what_others_change(self, record: int, lines: list[str]) -> Any:
         prices = [await done(self.prices.find_one({"_id": "changing"})) for _ in range(3)]
-        await done(self.orders.insert_one({"record": record, "is_one_price": prices[0] == prices[2]}))
+        await done(
+            self.orders.insert_one({"record": record, "is_one_price": prices[0] == prices[2]})
+        )
         return prices[0] == prices[1]
 
     async def announce(self, record: int) -> None:
         """Write a document that the handler must see."""
         change = {"$set": {"text": "new"}}
-        await self.until_it_works(partial(self.rival.announced.update_one, {"_id": record}, change, upsert=True))
+        await self.until_it_works(
+            partial(self.rival.announced.update_one, {"_id": record}, change, upsert=True)
+        )
 
     @drawn(before=announce)
     async def reads_what_was_just_written(self, record: int, lines: list[str]) -> Any:
@@ -306,12 +344,17 @@ class Shop:
     async def writes_from_a_pool(self, record: int, lines: list[str]) -> Any:
         with ThreadPoolExecutor(2) as pool:
             documents = [{"record": record, "line": line} for line in lines]
-            writes = [pool.submit(copy_context().run, self.lines.insert_one, document) for document in documents]
+            writes = [
+                pool.submit(copy_context().run, self.lines.insert_one, document)
+                for document in documents
+            ]
         return len([write.result().inserted_id for write in writes])
 
     @drawn(kinds=TASKS)
     async def gathers(self, record: int, lines: list[str]) -> Any:
-        writes = [self.lines.insert_one({"record": record, "line": line}) for line in [*lines, record]]
+        writes = [
+            self.lines.insert_one({"record": record, "line": line}) for line in [*lines, record]
+        ]
         return len(await asyncio.gather(*writes))
 
     @drawn(kinds=TASKS)
@@ -324,7 +367,10 @@ class Shop:
 
     @drawn(kinds=TASKS, ways=RECORD)
     async def leaves_while_others_write(self, record: int, lines: list[str]) -> None:
-        writes = [asyncio.create_task(self.lines.insert_one({"record": record, "line": line})) for line in [*lines, record]]
+        writes = [
+            asyncio.create_task(self.lines.insert_one({"record": record, "line": line}))
+            for line in [*lines, record]
+        ]
         if record % 2 or not self.is_hurried:
             await asyncio.gather(*writes[: 1 if self.is_hurried else None])
 
@@ -332,7 +378,9 @@ class Shop:
     async def writes_again_after_a_timeout(self, record: int, lines: list[str]) -> None:
         for line in [*lines, record]:
             try:
-                async with asyncio.timeout(random.Random(str(line)).random() / 100 if self.is_hurried else None):
+                async with asyncio.timeout(
+                    random.Random(str(line)).random() / 100 if self.is_hurried else None
+                ):
                     await self.lines.insert_one({"record": record, "line": line})
             except TimeoutError:
                 await self.lines.insert_one({"record": record, "line": line})
@@ -340,7 +388,9 @@ class Shop:
     @drawn(kinds=TASKS, ways=RECORD, may_fail=RECORD, may_lack=True)
     async def stops_waiting(self, record: int, lines: list[str]) -> None:
         try:
-            async with asyncio.timeout(random.Random(record).random() / 100 if self.is_hurried else None):
+            async with asyncio.timeout(
+                random.Random(record).random() / 100 if self.is_hurried else None
+            ):
                 for line in [*lines, record]:
                     await self.lines.insert_one({"record": record, "line": line})
         except TimeoutError:
@@ -349,12 +399,18 @@ class Shop:
     @drawn()
     async def makes_random_calls(self, record: int, lines: list[str]) -> list[Any]:
         draw = random.Random(record)
-        return [await _make(draw.choice(CALLS), self.calls, record, draw) for _ in range(draw.randrange(1, 8))]
+        return [
+            await _make(draw.choice(CALLS), self.calls, record, draw)
+            for _ in range(draw.randrange(1, 8))
+        ]
 
     @drawn(ways=RECORD)
     async def makes_any_calls(self, record: int, lines: list[str]) -> list[Any]:
         draw = random.Random(record)
-        return [await _make(draw.choice([*CALLS, *MULTI_CALLS]), self.calls, record, draw) for _ in range(draw.randrange(1, 8))]
+        return [
+            await _make(draw.choice([*CALLS, *MULTI_CALLS]), self.calls, record, draw)
+            for _ in range(draw.randrange(1, 8))
+        ]
 
 
 async def book(shop: Shop, record: int, line: str) -> str:
@@ -368,8 +424,14 @@ async def _make(call: Any, calls: Any, record: int, draw: random.Random) -> Any:
     result = await done(call(calls, {"record": record}, draw.randrange(3), draw))
     if isinstance(result, dict):
         return result["n"]
-    told = ("inserted_count", "modified_count", "deleted_count")  # not matched_count, which is lost with a bulk's reply
-    return result if isinstance(result, int | None) else [getattr(result, name, None) for name in told]
+    told = (
+        "inserted_count",
+        "modified_count",
+        "deleted_count",
+    )  # not matched_count, which is lost with a bulk's reply
+    return (
+        result if isinstance(result, int | None) else [getattr(result, name, None) for name in told]
+    )
 
 
 def _bulk(calls: Any, ours: dict[str, int], _: int, draw: random.Random) -> Any:
@@ -379,12 +441,16 @@ def _bulk(calls: Any, ours: dict[str, int], _: int, draw: random.Random) -> Any:
         chosen, n = {**ours, "n": draw.randrange(3)}, draw.randrange(3)
         changes = UpdateOne(chosen, {"$set": {"n": n}}), UpdateOne(chosen, {"$inc": {"n": 1}})
         upsert = UpdateOne(chosen, {"$max": {"n": n}}, upsert=True)
-        members.append(draw.choice((InsertOne({**ours, "n": n}), *changes, upsert, DeleteOne(chosen))))
+        members.append(
+            draw.choice((InsertOne({**ours, "n": n}), *changes, upsert, DeleteOne(chosen)))
+        )
     return calls.bulk_write(members)
 
 
 async def _read(calls: Any, ours: dict[str, int], _: int, draw: random.Random) -> int:
-    cursor = calls.find(ours, batch_size=2)  # further batches are not asked for again outside a record
+    cursor = calls.find(
+        ours, batch_size=2
+    )  # further batches are not asked for again outside a record
     return sum(10 ** document["n"] for document in await done(cursor.to_list()))
 
 
@@ -396,14 +462,18 @@ CALLS: list[Any] = [
     lambda calls, ours, n, draw: calls.replace_one({**ours, "n": 1}, {**ours, "n": n}, upsert=True),
     lambda calls, ours, n, draw: calls.delete_one({**ours, "n": n}),
     lambda calls, ours, n, draw: calls.find_one_and_update(ours, _MORE, sort=[("n", 1)]),
-    lambda calls, ours, n, draw: calls.find_one_and_delete({**ours, "n": {"$gte": 1}}, sort=[("n", 1)]),
+    lambda calls, ours, n, draw: calls.find_one_and_delete(
+        {**ours, "n": {"$gte": 1}}, sort=[("n", 1)]
+    ),
     lambda calls, ours, n, draw: calls.count_documents(ours),
     _bulk,
     _bulk,
 ]
 MULTI_CALLS: list[Any] = [
     _read,
-    lambda calls, ours, n, draw: calls.insert_many([{**ours, "n": each} for each in range(n + 1)], ordered=False),
+    lambda calls, ours, n, draw: calls.insert_many(
+        [{**ours, "n": each} for each in range(n + 1)], ordered=False
+    ),
     lambda calls, ours, n, draw: calls.update_many(ours, _MORE),
     lambda calls, ours, n, draw: calls.delete_many({**ours, "n": n}),
 ]

@@ -39,7 +39,11 @@ class Mutant:
         """
         before, old, new, after = re.split("«| →|»", self.text)
         pattern = re.compile("(" + r")\s*(".join(map(_loosely, (before, old, after))) + ")")
-        found = [(path, match) for path in _SOURCE.rglob("*.py") for match in pattern.finditer(path.read_text())]
+        found = [
+            (path, match)
+            for path in _SOURCE.rglob("*.py")
+            for match in pattern.finditer(path.read_text())
+        ]
         if len(found) != 1:
             raise LookupError(f"{self.rule}: its text is {len(found)} times in the source")
         ((path, match),) = found
@@ -56,7 +60,12 @@ def _loosely(text: str) -> str:
 def mutants() -> list[Mutant]:
     """Read them."""
     groups = [group.splitlines() for group in _RULES.read_text().split("\n# ")[1:]]
-    return [Mutant(rule, text, focus) for focus, *lines in groups for line in lines for rule, _, text in [line.partition(": ")]]
+    return [
+        Mutant(rule, text, focus)
+        for focus, *lines in groups
+        for line in lines
+        for rule, _, text in [line.partition(": ")]
+    ]
 
 
 def noticed(mutant: Mutant, campaign: Campaign) -> str:
@@ -65,9 +74,21 @@ def noticed(mutant: Mutant, campaign: Campaign) -> str:
         mutant.write(Path(folder))
         os.environ["PYTHONPATH"] = folder
         if mutant.focus.startswith("tests/"):
-            command = [sys.executable, "-m", "pytest", "-qx", "-p", "no:cacheprovider", *shlex.split(mutant.focus)]
+            command = [
+                sys.executable,
+                "-m",
+                "pytest",
+                "-qx",
+                "-p",
+                "no:cacheprovider",
+                *shlex.split(mutant.focus),
+            ]
             done = subprocess.run(command, check=False, capture_output=True, text=True)
-            return "".join(re.findall("^FAILED.*", done.stdout, re.MULTILINE)) if done.returncode == 1 else ""
+            return (
+                "".join(re.findall("^FAILED.*", done.stdout, re.MULTILINE))
+                if done.returncode == 1
+                else ""
+            )
         try:
             for first, count in _PARTS:
                 (outcome,) = campaign.run(first, count, focus=mutant.focus)
@@ -87,7 +108,10 @@ def main() -> int:
         for mutant in (each for each in mutants() if word in each.rule):
             start, how = time.monotonic(), noticed(mutant, campaign)
             survived += not how
-            print(f"{time.monotonic() - start:3.0f} s  {mutant.rule}: {how[:200] or 'SURVIVED'}", flush=True)
+            print(
+                f"{time.monotonic() - start:3.0f} s  {mutant.rule}: {how[:200] or 'SURVIVED'}",
+                flush=True,
+            )
     print(f"survived: {survived}, after {time.monotonic() - began:.0f} s")
     return 1 if survived else 0
 

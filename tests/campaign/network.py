@@ -16,9 +16,19 @@ from typing import Any, Self
 
 import bson
 
-_LATE, _CLOSED = 0.2, 0.3  # seconds that a reply is late, and in which every second new connection is closed
-_NOT_LOGGED_IN = {"ok": 0.0, "code": 18, "codeName": "AuthenticationFailed", "errmsg": "Authentication failed."}
-_TAKEN_OVER = re.compile(r"transaction (\d+) on session (.*) because a newer transaction (\d+)")  # mongod's words
+_LATE, _CLOSED = (
+    0.2,
+    0.3,
+)  # seconds that a reply is late, and in which every second new connection is closed
+_NOT_LOGGED_IN = {
+    "ok": 0.0,
+    "code": 18,
+    "codeName": "AuthenticationFailed",
+    "errmsg": "Authentication failed.",
+}
+_TAKEN_OVER = re.compile(
+    r"transaction (\d+) on session (.*) because a newer transaction (\d+)"
+)  # mongod's words
 _AS_MONGOS_SAYS = r"txnNumber \1 is less than last txnNumber \3 seen in session \2"
 
 
@@ -55,7 +65,9 @@ class Network:
             if time.monotonic() < self._closed_until and self._links % 2:
                 return
             replies, server = await asyncio.open_connection("127.0.0.1", self._target)
-            struck: dict[bytes, Any] = {}  # by request: what befalls its reply, and who has asked for it
+            struck: dict[
+                bytes, Any
+            ] = {}  # by request: what befalls its reply, and who has asked for it
             asking = asyncio.ensure_future(self._ask(requests, client, server, struck))
             asking.add_done_callback(lambda _: server.close())  # which ends the replies
             self._open.add(task := asyncio.current_task())
@@ -65,7 +77,9 @@ class Network:
                 asking.cancel()
                 self._open.discard(task)
 
-    async def _ask(self, requests: asyncio.StreamReader, client: Any, server: Any, struck: dict[bytes, Any]) -> None:
+    async def _ask(
+        self, requests: asyncio.StreamReader, client: Any, server: Any, struck: dict[bytes, Any]
+    ) -> None:
         while data := await _message(requests):
             number = data[4:8]
             if self._refused_logins and data[26:39] == b"saslContinue\0":
@@ -83,12 +97,21 @@ class Network:
                     return
                 if kind in ("mongod", "mongos"):
                     self.seen[f"{kind} {code[0]}"] += 1
-                    client.write(_reply(number, _not_now(data, int(code[0]), is_mongos=kind == "mongos")))
+                    client.write(
+                        _reply(number, _not_now(data, int(code[0]), is_mongos=kind == "mongos"))
+                    )
                     continue
                 struck[number] = kind, int(process)
             server.write(data)
 
-    async def _answer(self, replies: asyncio.StreamReader, client: Any, struck: dict[bytes, Any], *, is_mongos: bool) -> None:
+    async def _answer(
+        self,
+        replies: asyncio.StreamReader,
+        client: Any,
+        struck: dict[bytes, Any],
+        *,
+        is_mongos: bool,
+    ) -> None:
         while data := await _message(replies):
             if data[8:12] in struck:
                 kind, process = struck.pop(data[8:12])
@@ -105,7 +128,10 @@ class Network:
                     return  # the reply is lost
             elif is_mongos and b"because a newer transaction" in data:
                 answer = bson.decode(data[21:])
-                data = _reply(data[8:12], {**answer, "errmsg": _TAKEN_OVER.sub(_AS_MONGOS_SAYS, answer["errmsg"])})
+                data = _reply(
+                    data[8:12],
+                    {**answer, "errmsg": _TAKEN_OVER.sub(_AS_MONGOS_SAYS, answer["errmsg"])},
+                )
             client.write(data)
 
 
@@ -127,7 +153,14 @@ async def _message(reader: asyncio.StreamReader) -> bytes:
 
 def _reply(number: bytes, answer: Mapping[str, Any]) -> bytes:
     body = bson.encode(answer)
-    return (21 + len(body)).to_bytes(4, "little") + bytes(4) + number + (2013).to_bytes(4, "little") + bytes(5) + body
+    return (
+        (21 + len(body)).to_bytes(4, "little")
+        + bytes(4)
+        + number
+        + (2013).to_bytes(4, "little")
+        + bytes(5)
+        + body
+    )
 
 
 def _not_now(command: bytes, code: int, *, is_mongos: bool) -> dict[str, Any]:
@@ -135,9 +168,17 @@ def _not_now(command: bytes, code: int, *, is_mongos: bool) -> dict[str, Any]:
     name, error = command[26 : command.index(0, 26)].decode(), {"code": code, "errmsg": "not now"}
     if is_mongos:  # it gives no labels, and puts a write's error into its list
         is_write = name in ("insert", "update", "delete")
-        return {"ok": 1.0, "n": 0, "nModified": 0, "writeErrors": [{"index": 0, **error}]} if is_write else {"ok": 0.0, **error}
+        return (
+            {"ok": 1.0, "n": 0, "nModified": 0, "writeErrors": [{"index": 0, **error}]}
+            if is_write
+            else {"ok": 0.0, **error}
+        )
     labels = []
-    if code in (112, 10107) and b"autocommit\0" in command and name not in ("commitTransaction", "abortTransaction"):
+    if (
+        code in (112, 10107)
+        and b"autocommit\0" in command
+        and name not in ("commitTransaction", "abortTransaction")
+    ):
         labels = ["TransientTransactionError"]
     elif code == 10107 and b"txnNumber\0" in command:
         labels = ["RetryableWriteError"]

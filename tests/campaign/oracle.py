@@ -19,8 +19,12 @@ class Outcome:
     """What was seen."""
 
     records: int = 0
-    ends: Counter[str] = field(default_factory=Counter)  # how many calls returned, raised, and were made again
-    wrong: dict[int, str] = field(default_factory=dict)  # what was wrong with a record, by its number
+    ends: Counter[str] = field(
+        default_factory=Counter
+    )  # how many calls returned, raised, and were made again
+    wrong: dict[int, str] = field(
+        default_factory=dict
+    )  # what was wrong with a record, by its number
     left_open: list[str] = field(default_factory=list)  # transactions that no living process ends
     cold_starts: int = 0
     wrong_cold_starts: list[str] = field(default_factory=list)
@@ -33,12 +37,18 @@ def judge(client: MongoClient[dict[str, Any]], job: Job) -> Outcome:
     left, right = _effects(client[job.way]), _effects(client["undisturbed"])
     ends, right_ends = _ends(job), _ends(replace(job, way="undisturbed"))
     for number in range(*job.numbers):
-        outcome.ends.update(end[0] if end[0] == "returned" else f"{end[0]} {end[1]}" for end in ends[number])
+        outcome.ends.update(
+            end[0] if end[0] == "returned" else f"{end[0]} {end[1]}" for end in ends[number]
+        )
         ends[number] = [end for end in ends[number] if end[0] != "again"]
         drawn = plan(job.seed, number, job.focus)
-        if problem := _problem(drawn, left[number], right[number], ends[number], right_ends[number][0]):
+        if problem := _problem(
+            drawn, left[number], right[number], ends[number], right_ends[number][0]
+        ):
             way = "record" if drawn.is_once else "client"
-            outcome.wrong[number] = f"{drawn.handler.name} ({way}, {drawn.faults}, {drawn.places}): {problem}"
+            outcome.wrong[number] = (
+                f"{drawn.handler.name} ({way}, {drawn.faults}, {drawn.places}): {problem}"
+            )
     return outcome
 
 
@@ -52,7 +62,9 @@ def _ends(job: Job) -> defaultdict[int, list[Any]]:
     return ends
 
 
-def _problem(drawn: Plan, left: Counter[str], right: Counter[str], ends: list[Any], right_end: Any) -> str:
+def _problem(
+    drawn: Plan, left: Counter[str], right: Counter[str], ends: list[Any], right_end: Any
+) -> str:
     """Say what is wrong with a record."""
     if len(ends) != len(drawn.places):
         return f"ended {len(ends)} times instead of {len(drawn.places)}"
@@ -87,7 +99,10 @@ def _parts(name: str, document: dict[str, Any]) -> Iterator[tuple[int, str]]:
         for record in records:
             yield record, f"in {name} {identity}"
         if document["count"] != len(records):
-            yield records[0], f"{name} {identity} counts {document['count']} instead of {len(records)}"
+            yield (
+                records[0],
+                f"{name} {identity} counts {document['count']} instead of {len(records)}",
+            )
     elif name.startswith("fs."):
         yield document.get("files_id", identity), name
     elif "record" in document:

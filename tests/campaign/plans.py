@@ -9,13 +9,27 @@ from pathlib import Path
 
 from tests.campaign.handlers import HANDLERS, Handler
 
-WORKERS = ("threads", "threads", "tasks", "tasks")  # the consumers: how each one runs several records at a time
+WORKERS = (
+    "threads",
+    "threads",
+    "tasks",
+    "tasks",
+)  # the consumers: how each one runs several records at a time
 MORTAL = (1, 3)  # those that may be killed or interrupted; the import alone promises nothing there
 APART = 60  # records between the two deliveries of one that is not delivered to both at once
 
 NOT_NOW = (112, 365, 462, 509, 10107)  # codes that say so
 REFUSED_LOGIN = 18
-_KINDS = {"lost": 40, "cut": 10, "late": 5, "refused": 3, "login": 5, "stopped": 1, "killed": 1, "interrupted": 10}
+_KINDS = {
+    "lost": 40,
+    "cut": 10,
+    "late": 5,
+    "refused": 3,
+    "login": 5,
+    "stopped": 1,
+    "killed": 1,
+    "interrupted": 10,
+}
 _KINDS |= {"mongod": 20, "mongos": 10}  # which say "not now"
 _ONE = ("refused", "login", "stopped", "killed")  # once is enough
 
@@ -27,7 +41,9 @@ class Plan:
     number: int
     handler: Handler
     places: Mapping[int, int]  # for each worker that gets it, when: by its place among the records
-    faults: Mapping[tuple[int, int], str]  # for (worker, number of the record's command there): what befalls that command
+    faults: Mapping[
+        tuple[int, int], str
+    ]  # for (worker, number of the record's command there): what befalls that command
     is_once: bool  # whether the handler is decorated with `once`, or only uses saferetry's client
 
 
@@ -40,7 +56,11 @@ def plan(seed: int, number: int, focus: str = "") -> Plan:
     handler = draw.choice([each for each in HANDLERS if each.name in words] or HANDLERS)
     ways = [way for way in handler.ways if way in words] or handler.ways
     is_once = ways[-1] == "record" or (ways[0] == "record" and draw.random() < 0.8)
-    able = [worker for worker, kind in enumerate(WORKERS) if kind in handler.kinds and (is_once or worker not in MORTAL)]
+    able = [
+        worker
+        for worker, kind in enumerate(WORKERS)
+        if kind in handler.kinds and (is_once or worker not in MORTAL)
+    ]
     chosen = draw.sample(able, draw.choice((1, 2)) if is_once else 1)
     together = draw.random() < 0.5
     places = {worker: number + (0 if together else draw.randrange(APART)) for worker in chosen}
@@ -49,8 +69,15 @@ def plan(seed: int, number: int, focus: str = "") -> Plan:
     for worker in chosen:
         if draw.random() < 0.8:
             kind = draw.choices(list(kinds), list(kinds.values()))[0]
-            if kind in ("mongod", "mongos"):  # a client alone gets on only after "not primary", which mongos never says
-                kind = f"{kind} {draw.choice(NOT_NOW if kind == 'mongod' else NOT_NOW[:-1])}" if is_once else "mongod 10107"
+            if kind in (
+                "mongod",
+                "mongos",
+            ):  # a client alone gets on only after "not primary", which mongos never says
+                kind = (
+                    f"{kind} {draw.choice(NOT_NOW if kind == 'mongod' else NOT_NOW[:-1])}"
+                    if is_once
+                    else "mongod 10107"
+                )
             if kind in ("killed", "interrupted") and worker not in MORTAL:
                 kind = "lost"
             first = draw.randrange(1, 7)

@@ -29,5 +29,7 @@ def test_nothing_grows_with_the_number_of_records() -> None:
 
 
 @pytest.mark.parametrize("mutant", mutants(), ids=lambda mutant: mutant.rule)
-def test_the_text_of_a_rule_is_where_the_mutants_look_for_it(mutant: Mutant, tmp_path: Path) -> None:
+def test_the_text_of_a_rule_is_where_the_mutants_look_for_it(
+    mutant: Mutant, tmp_path: Path
+) -> None:
     mutant.write(tmp_path)

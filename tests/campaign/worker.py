@@ -26,7 +26,12 @@ import mongoengine
 import pymongo
 from pymongo import common
 from pymongo.errors import ConnectionFailure, PyMongoError
-from pymongo.monitoring import CommandFailedEvent, CommandListener, CommandStartedEvent, CommandSucceededEvent
+from pymongo.monitoring import (
+    CommandFailedEvent,
+    CommandListener,
+    CommandStartedEvent,
+    CommandSucceededEvent,
+)
 
 import saferetry
 from tests.campaign.handlers import HANDLERS, ClosedError, Handler, Parcel, Shop, book, done
@@ -64,7 +69,10 @@ class Delivery:
 
         def interrupt() -> None:
             if not end.done():
-                number, error = ctypes.c_ulong(thread.ident or 0), ctypes.py_object(InterruptedHandlerError)
+                number, error = (
+                    ctypes.c_ulong(thread.ident or 0),
+                    ctypes.py_object(InterruptedHandlerError),
+                )
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(number, error)
 
         thread = threading.Thread(target=copy_context().run, args=(work,))
@@ -72,7 +80,9 @@ class Delivery:
         self.interrupt = interrupt
         thread.join()
         if not end.done():
-            end.set_exception(InterruptedHandlerError())  # it struck between the handler's end and ours
+            end.set_exception(
+                InterruptedHandlerError()
+            )  # it struck between the handler's end and ours
         return end.result()
 
     async def run_in_task(self, handler: Callable[[], Any]) -> Any:
@@ -95,7 +105,9 @@ class Faults(CommandListener):
         self._job, self._write = job, write
         self._struck = {(line[1], line[2]) for line in known if line[0] == "struck"}
         self._interrupter = ThreadPoolExecutor(1)
-        self._interrupter.submit(int).result()  # its thread begins here: a thread that starts others cannot be interrupted
+        self._interrupter.submit(
+            int
+        ).result()  # its thread begins here: a thread that starts others cannot be interrupted
 
     def started(self, event: CommandStartedEvent) -> None:
         delivery = at_work.get()
@@ -122,17 +134,38 @@ class Worker:
     def __init__(self, job: Job) -> None:
         known = [json.loads(line) for line in job.log.read_text().splitlines()]  # in former lives
         log = job.log.open("a", buffering=1)  # by lines, which survive the process
-        self._write: Callable[..., Any] = lambda *words: log.write(json.dumps(words, default=str) + "\n")
-        self._job, self._kind, self._is_disturbed = job, WORKERS[job.worker], job.way != "undisturbed"
+        self._write: Callable[..., Any] = lambda *words: log.write(
+            json.dumps(words, default=str) + "\n"
+        )
+        self._job, self._kind, self._is_disturbed = (
+            job,
+            WORKERS[job.worker],
+            job.way != "undisturbed",
+        )
         self._faults = Faults(job, known, self._write)
-        self._app = saferetry.App("campaign", self._client(), database="tenant") if job.way == "once" else None
+        self._app = (
+            saferetry.App("campaign", self._client(), database="tenant")
+            if job.way == "once"
+            else None
+        )
         self._shop = self._open_shop(self._app.client if self._app else self._client())
         self._plain = {each.name: self._function(each.work) for each in HANDLERS}
-        self._once = {each.name: self._decorated(self._app, each) for each in HANDLERS} if self._app else self._plain
+        self._once = (
+            {each.name: self._decorated(self._app, each) for each in HANDLERS}
+            if self._app
+            else self._plain
+        )
         ended = {line[1] for line in known if line[0] in ("returned", "raised")}
-        plans = [plan(job.seed, number, job.focus) for number in range(*job.numbers) if number not in ended]
+        plans = [
+            plan(job.seed, number, job.focus)
+            for number in range(*job.numbers)
+            if number not in ended
+        ]
         if self._is_disturbed:
-            mine = sorted((each for each in plans if job.worker in each.places), key=lambda each: each.places[job.worker])
+            mine = sorted(
+                (each for each in plans if job.worker in each.places),
+                key=lambda each: each.places[job.worker],
+            )
         else:
             mine = [each for each in plans if self._kind == each.handler.kinds[0]]
         self._records = iter(mine)
@@ -170,11 +203,18 @@ class Worker:
                 lines = [f"{record.number}/{line}" for line in range(record.number % 4)]
                 result = await done(run(partial(handler, record.number, lines)))
             except (Exception, InterruptedHandlerError) as exc:  # noqa: BLE001 - it is judged later
-                if _may_pass(exc) and tries < _TRIES and self._is_disturbed and (record.is_once or self._job.way == "plain"):
+                if (
+                    _may_pass(exc)
+                    and tries < _TRIES
+                    and self._is_disturbed
+                    and (record.is_once or self._job.way == "plain")
+                ):
                     self._write("again", record.number, type(exc).__name__)
                     continue
                 name = "login refused" if _was_login_refused(exc) else type(exc).__name__
-                self._write("raised", record.number, name, repr(exc)[:300], *getattr(exc, "__notes__", []))
+                self._write(
+                    "raised", record.number, name, repr(exc)[:300], *getattr(exc, "__notes__", [])
+                )
             else:
                 self._write("returned", record.number, result)
             return
@@ -188,22 +228,43 @@ class Worker:
             def __getitem__(self, name: str) -> Any:
                 return super().__getitem__(way if name == "tenant" else name)
 
-        options: dict[str, Any] = {"heartbeatFrequencyMS": 500, "serverMonitoringMode": "poll", "socketTimeoutMS": 1_000}
+        options: dict[str, Any] = {
+            "heartbeatFrequencyMS": 500,
+            "serverMonitoringMode": "poll",
+            "socketTimeoutMS": 1_000,
+        }
         options["event_listeners"] = [self._faults] if self._is_disturbed and is_ours else []
-        return Client(self._job.uri, appName=self._job.app_name, w="majority" if is_ours else 1, **options)
+        return Client(
+            self._job.uri, appName=self._job.app_name, w="majority" if is_ours else 1, **options
+        )
 
     def _open_shop(self, client: Any) -> Shop:
         database, rival = client["tenant"], self._client(is_ours=False)["tenant"]
         is_async = self._kind == "tasks"
-        elsewhere: Any = (pymongo.AsyncMongoClient if is_async else pymongo.MongoClient)(self._job.elsewhere)
+        elsewhere: Any = (pymongo.AsyncMongoClient if is_async else pymongo.MongoClient)(
+            self._job.elsewhere
+        )
         files = (gridfs.AsyncGridFSBucket if is_async else gridfs.GridFSBucket)(database)
         sleep: Any = asyncio.sleep if is_async else time.sleep
-        shop = Shop(database, elsewhere[self._job.way].log, rival, files, self._handler, int, sleep, self._is_disturbed)
+        shop = Shop(
+            database,
+            elsewhere[self._job.way].log,
+            rival,
+            files,
+            self._handler,
+            int,
+            sleep,
+            self._is_disturbed,
+        )
         shop.book = call = self._function(book)
         if self._app:
             shop.book = self._app.once(key="line", name="book")(call)
         elif not self._is_disturbed:  # what `once` promises, in a process that nothing disturbs
-            shop.book = cache(lambda *arguments: asyncio.ensure_future(call(*arguments)) if is_async else call(*arguments))
+            shop.book = cache(
+                lambda *arguments: (
+                    asyncio.ensure_future(call(*arguments)) if is_async else call(*arguments)
+                )
+            )
         return shop
 
     def _handler(self, name: str) -> Callable[..., Any]:
@@ -230,7 +291,10 @@ def _may_pass(exc: BaseException) -> bool:
     """Tell whether an ordinary consumer would try again."""
     if isinstance(exc, BaseExceptionGroup):
         return all(map(_may_pass, exc.exceptions))
-    is_passing = isinstance(exc, ConnectionFailure | InterruptedHandlerError) or getattr(exc, "code", None) in NOT_NOW
+    is_passing = (
+        isinstance(exc, ConnectionFailure | InterruptedHandlerError)
+        or getattr(exc, "code", None) in NOT_NOW
+    )
     return is_passing or _was_login_refused(exc)
 
 
@@ -257,8 +321,12 @@ def main() -> None:
     libc = ctypes.CDLL(None)
     libc.prctl(1, signal.SIGKILL)  # end with the parent
     libc.srand(os.getpid())  # the driver's numbers of requests, else the same in each process
-    common.MIN_HEARTBEAT_INTERVAL = 0.02  # a lost server is looked at again at once, as in the driver's own suite
-    if job.way != "undisturbed" and job.life % 3:  # two of three lives have a clock that is years off
+    common.MIN_HEARTBEAT_INTERVAL = (
+        0.02  # a lost server is looked at again at once, as in the driver's own suite
+    )
+    if (
+        job.way != "undisturbed" and job.life % 3
+    ):  # two of three lives have a clock that is years off
         offset = 365 * 86_400 * (1, -3)[job.life % 3 - 1]
         now, now_ns = time.time, time.time_ns
         time.time = lambda: now() + offset

@@ -41,7 +41,9 @@ class Store:
     def client(self, *, retry_ms: int = 20_000, **options: Any) -> Any:
         """Return a saferetry client."""
         settings = Settings(retry_ms=retry_ms)
-        return self.api.client(self.proxy.uri(), self.log, appName=self.app_name, saferetry=settings, **options)
+        return self.api.client(
+            self.proxy.uri(), self.log, appName=self.app_name, saferetry=settings, **options
+        )
 
     def orders(self, **options: Any) -> Any:
         """Return the collection by a new saferetry client."""
@@ -49,7 +51,9 @@ class Store:
 
     def plain_orders(self, **options: Any) -> Any:
         """Return the collection by a new plain client, with the same faults."""
-        return self.api.plain_client(self.proxy.uri(), self.log, appName=self.app_name, **options).shop[self.name]
+        return self.api.plain_client(
+            self.proxy.uri(), self.log, appName=self.app_name, **options
+        ).shop[self.name]
 
     def lose(self, *commands: str, times: int = 3) -> None:
         """Let the next replies to each of these commands get lost. The driver's own second attempt hides a single one."""
@@ -61,9 +65,13 @@ class Store:
 
         self.proxy.follow(strike)
 
-    def fail(self, *commands: str, times: int | None = None, **data: Any) -> AbstractContextManager[Callable[[], None]]:
+    def fail(
+        self, *commands: str, times: int | None = None, **data: Any
+    ) -> AbstractContextManager[Callable[[], None]]:
         """Let the server refuse these commands of our clients; see `fail_command`."""
-        return fail_command(self.admin, app_name=self.app_name, commands=commands, times=times, **data)
+        return fail_command(
+            self.admin, app_name=self.app_name, commands=commands, times=times, **data
+        )
 
     def running(self) -> list[str]:
         """Return the commands of our clients that the server is at."""
@@ -97,7 +105,9 @@ class Store:
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
 
     def _cancel(self) -> None:
-        if not self._task.done():  # Python 3.11 can lose a cancellation while the driver sends: gh-86296
+        if (
+            not self._task.done()
+        ):  # Python 3.11 can lose a cancellation while the driver sends: gh-86296
             self._task.cancel()
             self._task.get_loop().call_later(0.1, self._cancel)
 
@@ -118,7 +128,9 @@ def store(api: Api, proxy: Callable[..., Proxy], admin: RawClient) -> Store:
     return Store(api, proxy(), admin)
 
 
-async def until_done(call: Callable[[], Any], errors: type[Exception] = PyMongoError, attempts: int = 4) -> list[str]:
+async def until_done(
+    call: Callable[[], Any], errors: type[Exception] = PyMongoError, attempts: int = 4
+) -> list[str]:
     """Repeat a call as people's loops do, and return the names of the errors that it met."""
     met: list[str] = []
     for _ in range(attempts):

@@ -23,7 +23,9 @@ from tests.support.driving import Api, done
 NOWHERE = "mongodb://127.0.0.1:1/shop"
 
 
-async def test_a_subclass_decides_which_database_is_meant(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_subclass_decides_which_database_is_meant(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ours = saferetry.AsyncMongoClient if store.api.is_async else saferetry.MongoClient
 
     class OneTenant(ours):  # type: ignore[misc, valid-type]  # either
@@ -63,7 +65,9 @@ async def test_copying_ends_as_with_pymongo(api: Api, way: Callable[[Any], Any])
 
 
 def test_types_are_those_of_pymongo() -> None:
-    client: pymongo.MongoClient[dict[str, Any]] = saferetry.MongoClient[dict[str, Any]](NOWHERE, connect=False)
+    client: pymongo.MongoClient[dict[str, Any]] = saferetry.MongoClient[dict[str, Any]](
+        NOWHERE, connect=False
+    )
     orders: Collection[dict[str, Any]] = client.shop.orders
     assert orders.database.client is client
     client.close()
@@ -111,7 +115,9 @@ async def test_R58_a_cursor_that_the_server_has_dropped_is_an_error(store: Store
     assert seen == [0, 1]
 
 
-async def test_R60_a_change_stream_goes_on_after_a_lost_reply_by_the_drivers_own_resume(store: Store) -> None:
+async def test_R60_a_change_stream_goes_on_after_a_lost_reply_by_the_drivers_own_resume(
+    store: Store,
+) -> None:
     stream = await done(store.orders().watch(max_await_time_ms=100))
     for number in range(3, 6):
         store.real.insert_one({"_id": number})

@@ -18,7 +18,14 @@ INCREMENT = {"$inc": {"n": 1}}
 ADD = UpdateOne({"_id": 1}, INCREMENT)
 CLOSE = UpdateOne({"_id": 1}, {"$set": {"state": "closed"}})
 FACTS = (
-    *("inserted_id", "inserted_ids", "inserted_count", "matched_count", "modified_count", "deleted_count"),
+    *(
+        "inserted_id",
+        "inserted_ids",
+        "inserted_count",
+        "matched_count",
+        "modified_count",
+        "deleted_count",
+    ),
     *("upserted_id", "upserted_ids"),
 )
 WRITES: dict[str, Callable[[Any], Any]] = {
@@ -66,7 +73,9 @@ async def outcome(write: Callable[[Any], Any], collection: Any) -> Any:
         return exc.details["nInserted"], [error["index"] for error in exc.details["writeErrors"]]
     facts = {name: getattr(result, name) for name in FACTS if hasattr(result, name)}
     if "inserted_count" in facts:
-        del facts["matched_count"]  # the server forgets whether a member that changed nothing had found a document
+        del facts[
+            "matched_count"
+        ]  # the server forgets whether a member that changed nothing had found a document
     return facts or result
 
 
@@ -85,10 +94,14 @@ async def test_a_write_whose_reply_is_lost_three_times_ends_as_one_that_lost_not
 
 async def test_an_unordered_insert_never_hides_its_duplicate(store: Store) -> None:
     store.lose("insert")
-    old = store.admin.server_info()["versionArray"][0] < 5  # it reports a duplicate once only, so it is not asked again
+    old = (
+        store.admin.server_info()["versionArray"][0] < 5
+    )  # it reports a duplicate once only, so it is not asked again
     with pytest.raises(AutoReconnect if old else BulkWriteError) as caught:
         await done(store.orders().insert_many([{"_id": 8}, {"_id": 2}, {"_id": 9}], ordered=False))
-    assert old or [error["index"] for error in getattr(caught.value, "details", {})["writeErrors"]] == [1]
+    assert old or [
+        error["index"] for error in getattr(caught.value, "details", {})["writeErrors"]
+    ] == [1]
     assert len(store.values()) == 5
 
 
@@ -102,7 +115,12 @@ def random_update(rng: random.Random) -> Any:
     """Return a member of a bulk that often changes nothing, or only where its predecessors had an effect."""
     state, number = rng.choice(["new", "open"]), rng.randrange(2)
     query: dict[str, Any] = rng.choice(
-        [{"_id": number}, {"state": state}, {"_id": number, "state": state}, {"n": {"$lt": rng.randrange(4)}}]
+        [
+            {"_id": number},
+            {"state": state},
+            {"_id": number, "state": state},
+            {"n": {"$lt": rng.randrange(4)}},
+        ]
     )
     if rng.random() < 0.1:
         return ReplaceOne(query, {"state": state, "n": number})
@@ -122,7 +140,9 @@ async def test_a_random_ordered_bulk_ends_as_one_that_lost_nothing(store: Store,
     members = [random_update(rng) for _ in range(rng.randrange(3, 9))]
     undisturbed = store.real.database[store.name + "_undisturbed"]
     undisturbed.insert_many(THREE)
-    strikes = iter([Strike(rng.choice(["close", "close", "cut"])) for _ in range(rng.randrange(1, 4))])
+    strikes = iter(
+        [Strike(rng.choice(["close", "close", "cut"])) for _ in range(rng.randrange(1, 4))]
+    )
     store.proxy.follow(lambda command, _frame: next(strikes, None) if command == "update" else None)
     ends = []
     for collection in (undisturbed, store.orders()):
@@ -134,9 +154,15 @@ async def test_a_random_ordered_bulk_ends_as_one_that_lost_nothing(store: Store,
     assert list(store.real.find().sort("_id")) == list(undisturbed.find().sort("_id"))
 
 
-async def test_R05_fifty_increments_at_once_count_fifty_though_replies_are_lost(store: Store) -> None:
+async def test_R05_fifty_increments_at_once_count_fifty_though_replies_are_lost(
+    store: Store,
+) -> None:
     rng = random.Random(5)
-    store.proxy.follow(lambda command, _frame: Strike("close") if command == "update" and rng.random() < 0.3 else None)
+    store.proxy.follow(
+        lambda command, _frame: (
+            Strike("close") if command == "update" and rng.random() < 0.3 else None
+        )
+    )
     orders = store.orders()
 
     async def count(_number: int) -> None:

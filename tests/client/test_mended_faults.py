@@ -10,15 +10,25 @@ from pymongo import DeleteOne, InsertOne, UpdateOne
 from tests.client.conftest import Store
 from tests.support.driving import done
 
-MENDED = "this PyMongo has mended the fault: take our mending out as soon as no older one is supported"
+MENDED = (
+    "this PyMongo has mended the fault: take our mending out as soon as no older one is supported"
+)
 
 
 @pytest.mark.parametrize("ours", [False, True], ids=["plain", "ours"])
-async def test_a_mixed_bulk_whose_first_attempt_gets_no_connection(store: Store, login: dict[str, str], ours: bool) -> None:
+async def test_a_mixed_bulk_whose_first_attempt_gets_no_connection(
+    store: Store, login: dict[str, str], ours: bool
+) -> None:
     """PyMongo takes it for a bulk in its middle, stores its first run of equal kinds and drops the rest, without an error."""
     orders = (store.orders if ours else store.plain_orders)(**login)
-    members = [InsertOne({"_id": 3, "n": 0}), UpdateOne({"_id": 1}, {"$inc": {"n": 1}}), DeleteOne({"_id": 0})]
-    with store.fail("saslStart", "saslContinue", times=1, closeConnection=True):  # only connections for commands log in
+    members = [
+        InsertOne({"_id": 3, "n": 0}),
+        UpdateOne({"_id": 1}, {"$inc": {"n": 1}}),
+        DeleteOne({"_id": 0}),
+    ]
+    with store.fail(
+        "saslStart", "saslContinue", times=1, closeConnection=True
+    ):  # only connections for commands log in
         await done(orders.bulk_write(members))
     if ours:
         assert store.values() == [1, 0, 0]

@@ -6,7 +6,9 @@ from saferetry._driver import forget
 from tests.support.driving import done
 
 
-@pytest.mark.parametrize("when", ["before its first command", "after its first command", "after its end", "never"])
+@pytest.mark.parametrize(
+    "when", ["before its first command", "after its first command", "after its end", "never"]
+)
 async def test_a_session_is_reused_unless_it_was_forgotten_while_open(store, when):
     orders = store.orders()
     session = orders.database.client.start_session()
@@ -36,7 +38,9 @@ async def test_a_session_that_is_forgotten_and_then_killed_is_not_reused(store):
     assert store.log.commands("insert")[-1]["lsid"] != killed
 
 
-async def test_a_write_that_is_retried_before_its_first_send_gets_a_new_number_and_discards_its_session(store, login):
+async def test_a_write_that_is_retried_before_its_first_send_gets_a_new_number_and_discards_its_session(
+    store, login
+):
     orders = store.orders(**login, maxIdleTimeMS=1)  # each command needs a new connection
     await done(orders.insert_one({"_id": 3}))
     await store.pause(0.01)

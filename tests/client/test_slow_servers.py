@@ -43,10 +43,16 @@ LIMITS: dict[str, tuple[tuple[int, int] | None, Callable[[Any], Any]]] = {
     "aggregate": (NONE, lambda c: all_of(c.aggregate([{"$match": {}}], batchSize=2))),
     "R11 update_many": (NONE, lambda c: c.update_many({}, INCREMENT)),
     "delete_many": (NONE, lambda c: c.delete_many({"_id": 8})),
-    "a bulk with update_many": (NONE, lambda c: c.bulk_write([InsertOne({"_id": 12}), UpdateMany({}, INCREMENT)])),
+    "a bulk with update_many": (
+        NONE,
+        lambda c: c.bulk_write([InsertOne({"_id": 12}), UpdateMany({}, INCREMENT)]),
+    ),
     "create_index": (NONE, lambda c: c.create_index("n")),
     "the user's own": ((77, 77), lambda c: c.find_one(max_time_ms=77)),
-    "the user's own for a write": ((77, 77), lambda c: c.find_one_and_update({}, INCREMENT, maxTimeMS=77)),
+    "the user's own for a write": (
+        (77, 77),
+        lambda c: c.find_one_and_update({}, INCREMENT, maxTimeMS=77),
+    ),
     "the user's own for a cursor": ((77, 77), lambda c: all_of(c.find(max_time_ms=77))),
 }
 
@@ -57,11 +63,16 @@ async def test_R25_R29_each_command_has_the_time_limit_of_its_kind(store: Store)
         store.log.clear()
         await done(call(orders))
         limits = [command.get("maxTimeMS") for command in store.log.commands()]
-        assert all(found is None if limit is None else limit[0] <= (found or 0) <= limit[1] for found in limits), (name, limits)
+        assert all(
+            found is None if limit is None else limit[0] <= (found or 0) <= limit[1]
+            for found in limits
+        ), (name, limits)
 
 
 async def test_what_carries_no_number_has_no_limit(store: Store) -> None:
-    await done(store.orders(socketTimeoutMS=SOCKET_TIMEOUT, retryWrites=False).update_one({}, INCREMENT))
+    await done(
+        store.orders(socketTimeoutMS=SOCKET_TIMEOUT, retryWrites=False).update_one({}, INCREMENT)
+    )
     assert "maxTimeMS" not in store.log.commands()[0]
 
 
@@ -72,7 +83,9 @@ def slowly(socket_timeouts: float) -> dict[str, Any]:
 
 @pytest.mark.parametrize("socket_timeouts", [0.5, 1.5, 2.5])
 @pytest.mark.parametrize("kind", ["update_one", "bulk_write", "far away"])
-async def test_a_write_slower_than_the_socket_timeout_is_done_once(store: Store, kind: str, socket_timeouts: float) -> None:
+async def test_a_write_slower_than_the_socket_timeout_is_done_once(
+    store: Store, kind: str, socket_timeouts: float
+) -> None:
     orders = store.orders(socketTimeoutMS=200)
     if kind == "far away":  # the server's word that it has stopped comes too late
         store.proxy.follow(lambda _command, _frame: Strike("delay_reply", delay=0.03))
@@ -83,8 +96,13 @@ async def test_a_write_slower_than_the_socket_timeout_is_done_once(store: Store,
     assert (result.modified_count, store.values()) == (1, [0, 1, 0])
 
 
-async def test_a_write_that_the_server_has_stopped_is_a_network_timeout_to_loops(store: Store) -> None:
-    with store.fail("update", errorCode=50), pytest.raises(NetworkTimeout, match="stopped on the server") as caught:
+async def test_a_write_that_the_server_has_stopped_is_a_network_timeout_to_loops(
+    store: Store,
+) -> None:
+    with (
+        store.fail("update", errorCode=50),
+        pytest.raises(NetworkTimeout, match="stopped on the server") as caught,
+    ):
         await done(store.orders(socketTimeoutMS=300, retry_ms=1).update_one({"_id": 1}, INCREMENT))
     assert isinstance(caught.value.__cause__, ExecutionTimeout)
 
@@ -137,7 +155,9 @@ async def test_writes_wait_for_a_primary_that_is_away_for_seconds(store: Store) 
     assert store.values() == [0, 1, 0, 5]
 
 
-async def test_a_write_whose_server_is_killed_after_it_happens_once(store: Store, mongod: Mongod) -> None:
+async def test_a_write_whose_server_is_killed_after_it_happens_once(
+    store: Store, mongod: Mongod
+) -> None:
     restarts: list[threading.Thread] = []
 
     def kill() -> None:
@@ -147,16 +167,24 @@ async def test_a_write_whose_server_is_killed_after_it_happens_once(store: Store
 
     orders = store.orders()
     await done(orders.find_one())
-    safely = store.real.with_options(write_concern=WriteConcern("majority"))  # else all is lost with server 4.4
+    safely = store.real.with_options(
+        write_concern=WriteConcern("majority")
+    )  # else all is lost with server 4.4
     safely.update_one({"_id": 0}, {"$set": {"t": 2}})
-    store.proxy.follow(lambda command, _frame: Strike(on_hit=kill) if command == "update" and not restarts else None)
+    store.proxy.follow(
+        lambda command, _frame: (
+            Strike(on_hit=kill) if command == "update" and not restarts else None
+        )
+    )
     await done(orders.update_one({"_id": 1}, INCREMENT))
     restarts[0].join()
     assert store.values() == [0, 1, 0]
 
 
 async def test_R46_a_server_that_is_not_there_costs_the_time_of_the_settings(store: Store) -> None:
-    client = store.api.client("mongodb://127.0.0.1:1/?directConnection=true", serverSelectionTimeoutMS=300)
+    client = store.api.client(
+        "mongodb://127.0.0.1:1/?directConnection=true", serverSelectionTimeoutMS=300
+    )
     began = time.monotonic()
     with pytest.raises(AutoReconnect):
         await done(client.shop.orders.insert_one({}))

@@ -15,7 +15,12 @@ import pytest
 
 OUTCOMES = "DRIVER_SUITE_OUTCOMES"  # names the file that gets them
 SWAP = "DRIVER_SUITE_SWAP"  # is set where the tests use our clients
-_IMPORTED_FROM = (pymongo, pymongo.mongo_client, pymongo.synchronous.mongo_client, pymongo.asynchronous.mongo_client)
+_IMPORTED_FROM = (
+    pymongo,
+    pymongo.mongo_client,
+    pymongo.synchronous.mongo_client,
+    pymongo.asynchronous.mongo_client,
+)
 _DRIVERS_OWN = (pymongo.MongoClient, pymongo.AsyncMongoClient)
 
 
@@ -38,8 +43,16 @@ def pytest_collection_finish() -> None:
     Raises:
         pytest.UsageError: a module has.
     """
-    modules = [module for name, module in list(sys.modules.items()) if name.split(".")[0] in ("test", "tests")]
-    missed = [module.__name__ for module in modules if any(value in _DRIVERS_OWN for value in vars(module).values())]
+    modules = [
+        module
+        for name, module in list(sys.modules.items())
+        if name.split(".")[0] in ("test", "tests")
+    ]
+    missed = [
+        module.__name__
+        for module in modules
+        if any(value in _DRIVERS_OWN for value in vars(module).values())
+    ]
     if missed and SWAP in os.environ:
         raise pytest.UsageError(f"not swapped in {', '.join(missed)}")
 
@@ -48,4 +61,6 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     """Write down each test and subtest that passed or failed, at once: a run may be cut short."""
     if report.failed or (report.passed and report.when == "call"):
         with Path(os.environ[OUTCOMES]).open("a", encoding="utf-8") as file:
-            file.write(json.dumps([report.nodeid, report.longreprtext if report.failed else ""]) + "\n")
+            file.write(
+                json.dumps([report.nodeid, report.longreprtext if report.failed else ""]) + "\n"
+            )

@@ -24,7 +24,9 @@ class Shop:
 
     def __init__(self, proxy: Proxy, admin: RawClient, database: str) -> None:
         self._proxy, self.db = proxy, admin[database]
-        self.uri = proxy.uri(database, heartbeatFrequencyMS=500, serverMonitoringMode="poll", socketTimeoutMS=5_000)
+        self.uri = proxy.uri(
+            database, heartbeatFrequencyMS=500, serverMonitoringMode="poll", socketTimeoutMS=5_000
+        )
 
     def lose(self, command: str = "commitTransaction") -> None:
         """Lose the replies to the next commands of this name, one more than the driver tries by itself."""

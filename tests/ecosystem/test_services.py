@@ -20,9 +20,9 @@ from celery.contrib.testing.worker import start_worker
 from faststream.confluent import KafkaBroker, KafkaMessage
 
 from saferetry import App, AsyncMongoClient, MongoClient
-from saferetry.lab.broker import Broker
 from tests.ecosystem.conftest import Shop
 from tests.support import eventually, random_name
+from tests.support.broker import Broker
 
 ONCE = [["book"]]
 
@@ -39,15 +39,25 @@ def test_flask_answers_a_repeated_request_as_it_did_the_first(shop: Shop, billin
 
     @billing.once(key="request")
     def place(request: str, item: str) -> str:
-        return str(billing.client.get_default_database().orders.insert_one({"item": item}).inserted_id)
+        return str(
+            billing.client.get_default_database().orders.insert_one({"item": item}).inserted_id
+        )
 
     @web.post("/orders")
     def orders() -> dict[str, str]:
-        return {"order": place(f"alice/{flask.request.headers['Idempotency-Key']}", flask.request.get_json()["item"])}
+        return {
+            "order": place(
+                f"alice/{flask.request.headers['Idempotency-Key']}",
+                flask.request.get_json()["item"],
+            )
+        }
 
     shop.lose()
     browser = web.test_client()
-    answers = [browser.post("/orders", json={"item": "book"}, headers={"Idempotency-Key": "k1"}).json for _ in range(2)]
+    answers = [
+        browser.post("/orders", json={"item": "book"}, headers={"Idempotency-Key": "k1"}).json
+        for _ in range(2)
+    ]
     assert answers[0] == answers[1] == {"order": str(shop.db.orders.find_one({})["_id"])}  # type: ignore[index]
     assert shop.all_lost()
     assert shop.orders("item") == ONCE
@@ -65,14 +75,22 @@ async def test_fastapi_does_so_with_a_client_of_its_lifespan(shop: Shop) -> None
 
     @billing.once(key="request")
     async def place(request: str, item: str) -> str:
-        return str((await billing.client.get_default_database().orders.insert_one({"item": item})).inserted_id)
+        return str(
+            (
+                await billing.client.get_default_database().orders.insert_one({"item": item})
+            ).inserted_id
+        )
 
     @web.post("/orders/{item}")
     async def orders(item: str, idempotency_key: Annotated[str, fastapi.Header()]) -> str:
         return await place(f"alice/{idempotency_key}", item)
 
     shop.lose()
-    browser = httpx.AsyncClient(transport=httpx.ASGITransport(web), base_url="http://shop", headers={"Idempotency-Key": "k1"})
+    browser = httpx.AsyncClient(
+        transport=httpx.ASGITransport(web),
+        base_url="http://shop",
+        headers={"Idempotency-Key": "k1"},
+    )
     async with web.router.lifespan_context(web), browser:
         answers = [(await browser.post("/orders/book")).json() for _ in range(2)]
     assert answers[0] == answers[1] == str(shop.db.orders.find_one({})["_id"])  # type: ignore[index]
@@ -81,7 +99,9 @@ async def test_fastapi_does_so_with_a_client_of_its_lifespan(shop: Shop) -> None
 
 
 def test_celery_may_deliver_a_task_twice(shop: Shop, billing: App) -> None:
-    queue = celery.Celery("shop", broker="memory://", backend="cache+memory://", set_as_current=False)
+    queue = celery.Celery(
+        "shop", broker="memory://", backend="cache+memory://", set_as_current=False
+    )
 
     @queue.task(name="place")  # type: ignore[untyped-decorator]  # Celery has no types
     @billing.once(key="order_id")
@@ -132,7 +152,9 @@ async def test_two_consumers_of_faststream_may_read_the_same_message(shop: Shop)
 
         @billing.once()
         async def place(message: Any) -> None:
-            await client.get_default_database().orders.insert_one({"item": message.value().decode()})
+            await client.get_default_database().orders.insert_one(
+                {"item": message.value().decode()}
+            )
 
         async def on_order(_body: Any, message: KafkaMessage) -> None:
             await place(message.raw_message)

@@ -31,10 +31,14 @@ def spans() -> Iterator[InMemorySpanExporter]:
 
 def told(spans: InMemorySpanExporter) -> list[tuple[str, bool]]:
     """Return each command, and whether it went well."""
-    return [(span.name.rpartition(".")[2], span.status.is_ok) for span in spans.get_finished_spans()]
+    return [
+        (span.name.rpartition(".")[2], span.status.is_ok) for span in spans.get_finished_spans()
+    ]
 
 
-def test_each_attempt_is_a_span_and_none_shows_the_key(shop: Shop, spans: InMemorySpanExporter) -> None:
+def test_each_attempt_is_a_span_and_none_shows_the_key(
+    shop: Shop, spans: InMemorySpanExporter
+) -> None:
     with MongoClient[Any](shop.uri) as client:
         orders = client.get_default_database().orders
 
@@ -50,6 +54,10 @@ def test_each_attempt_is_a_span_and_none_shows_the_key(shop: Shop, spans: InMemo
         pay(CARD)
         pay(CARD)
         attempts = [("commitTransaction", went_well) for went_well in (False, False, True)]
-        assert told(spans)[-5:] == [("insert", True), *attempts, ("find", True)]  # the second call only looks it up
+        assert told(spans)[-5:] == [
+            ("insert", True),
+            *attempts,
+            ("find", True),
+        ]  # the second call only looks it up
     assert CARD not in "".join(span.to_json() for span in spans.get_finished_spans())
     assert shop.orders("item") == [["book"], ["book"]]

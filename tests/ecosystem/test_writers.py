@@ -18,7 +18,9 @@ from tests.support import random_name
 from tests.support.driving import done
 
 FILE = bytes(range(256)) * 1_200  # two chunks
-Opened = tuple[Any, Callable[[], Any], Callable[[], Any]]  # a client, a piece of work, and what it leaves if done once
+Opened = tuple[
+    Any, Callable[[], Any], Callable[[], Any]
+]  # a client, a piece of work, and what it leaves if done once
 
 
 class Order(mongoengine.Document):  # type: ignore[misc]  # mongoengine has no types
@@ -29,7 +31,9 @@ class Order(mongoengine.Document):  # type: ignore[misc]  # mongoengine has no t
 
 @asynccontextmanager
 async def with_mongoengine(shop: Shop) -> AsyncIterator[Opened]:
-    client = mongoengine.connect(host=shop.uri, mongo_client_class=MongoClient, uuidRepresentation="standard")
+    client = mongoengine.connect(
+        host=shop.uri, mongo_client_class=MongoClient, uuidRepresentation="standard"
+    )
     Order.ensure_indexes()  # not in a transaction
 
     def work() -> None:
@@ -70,13 +74,18 @@ async def with_beanie(shop: Shop) -> AsyncIterator[Opened]:
 async def with_gridfs(shop: Shop) -> AsyncIterator[Opened]:
     with MongoClient[Any](shop.uri) as client:
         files = gridfs.GridFSBucket(client.get_default_database())
-        files.upload_from_stream("first", b"x")  # the first one makes the indexes: not in a transaction
+        files.upload_from_stream(
+            "first", b"x"
+        )  # the first one makes the indexes: not in a transaction
 
         def work() -> None:
             files.rename(files.upload_from_stream("report", FILE), "renamed")
 
         def is_right() -> bool:
-            return files.open_download_stream_by_name("renamed").read() == FILE and shop.db.fs.chunks.count_documents({}) == 3
+            return (
+                files.open_download_stream_by_name("renamed").read() == FILE
+                and shop.db.fs.chunks.count_documents({}) == 3
+            )
 
         yield client, work, is_right
 
@@ -90,7 +99,13 @@ async def with_async_gridfs(shop: Shop) -> AsyncIterator[Opened]:
         async def work() -> None:
             await files.put(FILE, filename="report")
 
-        yield client, work, lambda: [shop.db.fs[name].count_documents({}) for name in ("files", "chunks")] == [2, 3]
+        yield (
+            client,
+            work,
+            lambda: (
+                [shop.db.fs[name].count_documents({}) for name in ("files", "chunks")] == [2, 3]
+            ),
+        )
 
 
 LIBRARIES = {
@@ -101,8 +116,13 @@ LIBRARIES = {
 }
 
 
-@pytest.mark.parametrize(("library", "command"), [(library, name) for library, names in LIBRARIES.items() for name in names])
-async def test_a_write_whose_reply_is_lost_happens_once(shop: Shop, library: Any, command: str) -> None:
+@pytest.mark.parametrize(
+    ("library", "command"),
+    [(library, name) for library, names in LIBRARIES.items() for name in names],
+)
+async def test_a_write_whose_reply_is_lost_happens_once(
+    shop: Shop, library: Any, command: str
+) -> None:
     async with library(shop) as (_, work, is_right):
         shop.lose(command)
         await done(work())
@@ -111,7 +131,9 @@ async def test_a_write_whose_reply_is_lost_happens_once(shop: Shop, library: Any
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-async def test_a_record_that_lost_replies_and_is_delivered_again_is_done_once(shop: Shop, library: Any) -> None:
+async def test_a_record_that_lost_replies_and_is_delivered_again_is_done_once(
+    shop: Shop, library: Any
+) -> None:
     async with library(shop) as (client, work, is_right):
         if isinstance(client, AsyncMongoClient):
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from saferetry.lab.broker import Broker
 from tests.conftest import RawClient
 from tests.kafka.shop import Shop
 from tests.support import Mongod
+from tests.support.broker import Broker
 from tests.support.driving import short_heartbeats
 
 __all__ = ["short_heartbeats"]
@@ -24,7 +24,9 @@ def kafka() -> Iterator[Broker]:
 
 
 @pytest.fixture
-def open_shop(kafka: Broker, mongod: Mongod, admin: RawClient, database_name: str) -> Iterator[Callable[..., Shop]]:
+def open_shop(
+    kafka: Broker, mongod: Mongod, admin: RawClient, database_name: str
+) -> Iterator[Callable[..., Shop]]:
     """A function that makes a topic and its database: `open_shop(partitions=20)`."""
     shops: list[Shop] = []
 

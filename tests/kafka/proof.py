@@ -29,17 +29,21 @@ from confluent_kafka.admin import AdminClient
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
-from saferetry.lab.broker import Broker
-from saferetry.lab.mongod import Mongod
-from saferetry.lab.proxy import Proxy, Strike
-from saferetry.lab.replica_set import ReplicaSet
+from saferetry._demo.mongod import Mongod
+from saferetry._demo.proxy import Proxy, Strike
 from tests.kafka.worker import WAYS, Job
 from tests.support import random_name
+from tests.support.broker import Broker
+from tests.support.replica_set import ReplicaSet
 
 _POLL_INTERVAL = 6.0  # seconds that a consumer may stand still
 _PATIENCE = 30.0  # seconds without any effect
 _FAULTS = ("killed", "lost the primary", "stood still for long", "ended", "joined", "stood still")
-_KAFKA = {"session.timeout.ms": 2_000, "heartbeat.interval.ms": 500, "max.poll.interval.ms": int(_POLL_INTERVAL * 1000)}
+_KAFKA = {
+    "session.timeout.ms": 2_000,
+    "heartbeat.interval.ms": 500,
+    "max.poll.interval.ms": int(_POLL_INTERVAL * 1000),
+}
 
 
 @dataclass
@@ -66,7 +70,10 @@ class Outcome:
     @property
     def is_right(self) -> bool:
         """Whether each effect is there once and in order, and no consumer had to be started again or killed."""
-        return not (self.doubles or self.missing or self.disordered or self.errors) and self.slowest_end < 10
+        return (
+            not (self.doubles or self.missing or self.disordered or self.errors)
+            and self.slowest_end < 10
+        )
 
     def __str__(self) -> str:
         faults = ", ".join(f"{count} {fault}" for fault, count in sorted(self.faults.items()))
@@ -79,13 +86,19 @@ class Outcome:
 class Proof:
     """Servers, consumers, and what befalls them."""
 
-    def __init__(self, way: str, *, consumers: int, partitions: int, nodes: int = 1, seed: int = 1) -> None:
+    def __init__(
+        self, way: str, *, consumers: int, partitions: int, nodes: int = 1, seed: int = 1
+    ) -> None:
         self._way, self._count, self._partitions, self._nodes = way, consumers, partitions, nodes
         self._random, self._name = random.Random(seed), random_name("proof")
         self._struck = 0.0
-        self._faults = iter(_FAULTS)  # each one once, so that a short run has them too; then at random
+        self._faults = iter(
+            _FAULTS
+        )  # each one once, so that a short run has them too; then at random
         # Every run loses two replies to the first effect of each partition; these are the bytes to look for.
-        self._to_lose = [bson.encode({"partition": each, "offset": 0})[4:-1] for each in range(partitions)] * 2
+        self._to_lose = [
+            bson.encode({"partition": each, "offset": 0})[4:-1] for each in range(partitions)
+        ] * 2
         self._consumers: dict[subprocess.Popen[bytes], Path] = {}  # and their logs
 
     def run(self, messages: int, seconds: float) -> Outcome:
@@ -120,7 +133,10 @@ class Proof:
         self._kafka.create_topic(self._name, self._partitions)
         self._servers = stack.enter_context(ReplicaSet()) if self._nodes > 1 else None
         if self._servers:
-            proxies, self._uri = [self._servers.proxy_of(each) for each in self._servers.members], self._servers.uri
+            proxies, self._uri = (
+                [self._servers.proxy_of(each) for each in self._servers.members],
+                self._servers.uri,
+            )
         else:
             proxies = [stack.enter_context(Proxy(stack.enter_context(Mongod()).port))]
             self._uri = proxies[0].uri()
@@ -144,7 +160,9 @@ class Proof:
         now = time.monotonic()
         if planned := next((fields for fields in self._to_lose if fields in frame), None):
             self._to_lose.remove(planned)
-        elif name == "replSetStepDown" or self._random.random() > (0.5 if now - self._struck < 0.05 else 0.004):
+        elif name == "replSetStepDown" or self._random.random() > (
+            0.5 if now - self._struck < 0.05 else 0.004
+        ):
             return None
         self._struck = now
         return Strike("close", on_hit=lambda: self.outcome.faults.update(["lost replies"]))
@@ -188,11 +206,20 @@ class Proof:
         while stable < 5:
             self._replace_the_exited()
             state = admin.describe_consumer_groups([self._name])[self._name].result().state
-            assignments = [json.loads(log.with_suffix(".assignment").read_text()) for log in self._consumers.values()]
+            assignments = [
+                json.loads(log.with_suffix(".assignment").read_text())
+                for log in self._consumers.values()
+            ]
             is_complete = sorted(itertools.chain(*assignments)) == list(range(self._partitions))
             is_balanced = max(map(len, assignments)) - min(map(len, assignments)) <= 1
-            stable = stable + 1 if state is ConsumerGroupState.STABLE and is_complete and is_balanced else 0
-            assert time.monotonic() < deadline, f"the group does not form: {state}, {assignments}; {self.outcome}"
+            stable = (
+                stable + 1
+                if state is ConsumerGroupState.STABLE and is_complete and is_balanced
+                else 0
+            )
+            assert time.monotonic() < deadline, (
+                f"the group does not form: {state}, {assignments}; {self.outcome}"
+            )
             time.sleep(0.1)
 
     def _replace_the_exited(self) -> None:
@@ -260,9 +287,13 @@ class Proof:
             self.outcome.disordered += effect["offset"] != effect["number"]
         self.outcome.doubles = found.total() - len(found)
         self.outcome.missing = messages - len(found)
-        for place in self._client[self._name].saferetry_progress.find({"_id.partition": {"$exists": True}}):
+        for place in self._client[self._name].saferetry_progress.find(
+            {"_id.partition": {"$exists": True}}
+        ):
             partition, next_ = place["_id"]["partition"], place.get("next", 0)
-            self.outcome.lost += next_ - sum(at == partition and offset < next_ for at, offset in found)
+            self.outcome.lost += next_ - sum(
+                at == partition and offset < next_ for at, offset in found
+            )
 
 
 def main() -> int:
@@ -273,11 +304,19 @@ def main() -> int:
     parser.add_argument("--partitions", type=int, default=4)
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=1)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--way", choices=WAYS, action="append", help="all by default; plain is the control")
+    parser.add_argument(
+        "--way", choices=WAYS, action="append", help="all by default; plain is the control"
+    )
     given = parser.parse_args()
     is_right = True
     for way in given.way or WAYS:
-        proof = Proof(way, consumers=given.consumers, partitions=given.partitions, nodes=given.nodes, seed=given.seed)
+        proof = Proof(
+            way,
+            consumers=given.consumers,
+            partitions=given.partitions,
+            nodes=given.nodes,
+            seed=given.seed,
+        )
         outcome = proof.run(given.messages, given.seconds)
         print(f"{way}: {outcome}", flush=True)
         is_right = is_right and (outcome.is_right or way == "plain")

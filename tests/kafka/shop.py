@@ -13,11 +13,15 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 
 import saferetry
 from saferetry import App, Settings
-from saferetry.lab.broker import Broker
 from tests.conftest import RawClient
 from tests.support import eventually, random_name
+from tests.support.broker import Broker
 
-QUICK = {"session.timeout.ms": 2_000, "heartbeat.interval.ms": 500, "log_level": 0}  # joins in a second
+QUICK = {
+    "session.timeout.ms": 2_000,
+    "heartbeat.interval.ms": 500,
+    "log_level": 0,
+}  # joins in a second
 
 
 class Shop:
@@ -43,9 +47,18 @@ class Shop:
         self.kafka.produce_many(self.name, sent, partition=partition)
         self.produced[partition] += len(sent)
 
-    def app(self, uri: str | None = None, *, client: Any = saferetry.MongoClient, **settings: Any) -> App:
+    def app(
+        self, uri: str | None = None, *, client: Any = saferetry.MongoClient, **settings: Any
+    ) -> App:
         """Return the app as another process would have it, with a client of its own."""
-        self._clients.append(client(uri or self._uri, appName=self.name, saferetry=Settings(**settings), socketTimeoutMS=5_000))
+        self._clients.append(
+            client(
+                uri or self._uri,
+                appName=self.name,
+                saferetry=Settings(**settings),
+                socketTimeoutMS=5_000,
+            )
+        )
         return App(self.name, self._clients[-1], database=self.db.name)
 
     def adding(self, app: App, **options: Any) -> Any:
@@ -81,7 +94,10 @@ class Shop:
     @property
     def progress(self) -> Mapping[int, int]:
         """How far each partition is."""
-        return {each["_id"]["partition"]: each["next"] for each in self.db.saferetry_progress.find({"next": {"$gt": 0}})}
+        return {
+            each["_id"]["partition"]: each["next"]
+            for each in self.db.saferetry_progress.find({"next": {"$gt": 0}})
+        }
 
     @property
     def effects(self) -> list[str]:
@@ -94,7 +110,9 @@ class Shop:
 
     def read(self, topic: str, count: int, timeout: float = 10.0) -> list[Any]:
         """Return the first messages of a topic; fewer if there are no more in time."""
-        consumer = Consumer({"bootstrap.servers": self.kafka.address, "group.id": "reader", "log_level": 0})
+        consumer = Consumer(
+            {"bootstrap.servers": self.kafka.address, "group.id": "reader", "log_level": 0}
+        )
         consumer.assign([TopicPartition(topic, 0, OFFSET_BEGINNING)])
         found: list[Any] = []
         deadline = time.monotonic() + timeout

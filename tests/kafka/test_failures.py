@@ -11,9 +11,9 @@ import pytest
 
 from saferetry import App, Failure
 from saferetry.errors import SafeRetryError
-from saferetry.lab.broker import Broker
 from tests.kafka.shop import Shop
 from tests.support import eventually
+from tests.support.broker import Broker
 
 
 def failing(shop: Shop, app: App, junk: set[int], **options: Any) -> list[int]:
@@ -35,7 +35,9 @@ def values(letters: list[Any]) -> list[str]:
 
 
 @pytest.mark.parametrize("together", [1, 10, 100])
-def test_messages_that_always_fail_are_the_only_ones_that_are_not_done(shop: Shop, together: int) -> None:
+def test_messages_that_always_fail_are_the_only_ones_that_are_not_done(
+    shop: Shop, together: int
+) -> None:
     shop.produce(range(30))
     app = shop.app()
     failing(shop, app, {0, 7, 13, 14, 29}, together=together)
@@ -81,7 +83,7 @@ def test_a_letter_that_was_decided_and_not_sent_is_sent_at_the_next_start(shop: 
     app = shop.app()
     failing(shop, app, {2})
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("saferetry.kafka.consumer.send", _die)
+        patch.setattr("saferetry._kafka.consumer.send", _die)
         with pytest.raises(SystemExit):
             shop.run(app)
     shop.consume(app)
@@ -90,13 +92,17 @@ def test_a_letter_that_was_decided_and_not_sent_is_sent_at_the_next_start(shop: 
     assert "dead" not in (shop.db.saferetry_progress.find_one() or {})
 
 
-def test_a_letter_that_was_not_sent_is_found_where_progress_has_moved_under_a_running_consumer(shop: Shop) -> None:
+def test_a_letter_that_was_not_sent_is_found_where_progress_has_moved_under_a_running_consumer(
+    shop: Shop,
+) -> None:
     shop.produce(range(5))
     app = shop.app()
     shop.adding(app, dead_letters=shop.dead)
     with shop.running(app):
         eventually(lambda: shop.progress == shop.produced)
-        shop.db.saferetry_progress.update_one({"next": 5}, {"$set": {"next": 3, "dead": 2}})  # by a restored backup
+        shop.db.saferetry_progress.update_one(
+            {"next": 5}, {"$set": {"next": 3, "dead": 2}}
+        )  # by a restored backup
         shop.produce([5])
         eventually(lambda: shop.progress == shop.produced)
     assert shop.effects == [*"01234", *"345"]
@@ -146,7 +152,9 @@ def test_a_bad_deployment_buries_nine_messages_however_often_it_restarts(
     assert len(shop.effects) == 15 * partitions - 9
 
 
-def test_a_row_that_another_partition_has_ended_is_not_continued_after_a_restart(open_shop: Callable[..., Shop]) -> None:
+def test_a_row_that_another_partition_has_ended_is_not_continued_after_a_restart(
+    open_shop: Callable[..., Shop],
+) -> None:
     shop = open_shop(partitions=2)
     for partition, count in ((0, 9), (1, 9), (0, 1)):
         app = shop.app()
@@ -231,14 +239,18 @@ def test_a_letter_that_is_too_large_stops_the_consumer_and_nothing_is_lost(shop:
     app = shop.app()
     failing(shop, app, {0})
     for _ in range(2):
-        with pytest.raises(SafeRetryError, match=f"{shop.name}/0/0 has failed, and '{shop.dead}' does not take it"):
+        with pytest.raises(
+            SafeRetryError, match=f"{shop.name}/0/0 has failed, and '{shop.dead}' does not take it"
+        ):
             shop.run(app, **{"message.max.bytes": 500_000})
     shop.consume(app)
     assert shop.effects == ["small"]
     assert len(shop.dead_letters(1)[0].value()) == 900_000
 
 
-def test_a_letter_whose_broker_is_silent_is_sent_later(open_shop: Callable[..., Shop], own_kafka: Broker) -> None:
+def test_a_letter_whose_broker_is_silent_is_sent_later(
+    open_shop: Callable[..., Shop], own_kafka: Broker
+) -> None:
     shop, silence = open_shop(own_kafka), ExitStack()
     shop.produce(range(5))
     app = shop.app()

@@ -36,7 +36,9 @@ def test_kafka_python(shop: Shop) -> None:
             handle(message)
         consumer.close()
     assert shop.effects == ["0", "1", "2", "3", "4"]
-    assert message_of(shop.read(shop.name, 5)[-1]) == message_of(message)  # whoever changes the library keeps the entries
+    assert message_of(shop.read(shop.name, 5)[-1]) == message_of(
+        message
+    )  # whoever changes the library keeps the entries
 
 
 async def test_aiokafka(shop: Shop) -> None:
@@ -48,7 +50,9 @@ async def test_aiokafka(shop: Shop) -> None:
 
     shop.produce(range(5))
     for _ in range(2):
-        async with AIOKafkaConsumer(shop.name, bootstrap_servers=shop.kafka.address, auto_offset_reset="earliest") as consumer:
+        async with AIOKafkaConsumer(
+            shop.name, bootstrap_servers=shop.kafka.address, auto_offset_reset="earliest"
+        ) as consumer:
             for _ in range(5):
                 await handle(await asyncio.wait_for(consumer.getone(), 10))
     assert shop.effects == ["0", "1", "2", "3", "4"]

@@ -12,8 +12,8 @@ from bson import decode, encode
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
 
+from saferetry._kafka.partition import Partition
 from saferetry.errors import SafeRetryError
-from saferetry.kafka.partition import Partition
 from tests.kafka.shop import Shop
 from tests.support import eventually
 
@@ -35,11 +35,17 @@ def restore(shop: Shop, kept: dict[str, list[Any]]) -> None:
         session.with_transaction(put_back)
 
 
-@pytest.mark.parametrize(("together", "waiting"), [(1, 1_000), (20, 1_000), (1, 10)])  # more are paused at the broker
+@pytest.mark.parametrize(
+    ("together", "waiting"), [(1, 1_000), (20, 1_000), (1, 10)]
+)  # more are paused at the broker
 def test_a_backup_restored_while_a_consumer_runs_has_its_lost_effects_made_again(
-    shop: Shop, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, together: int, waiting: int
+    shop: Shop,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    together: int,
+    waiting: int,
 ) -> None:
-    monkeypatch.setattr("saferetry.kafka.partition._MOST", waiting)
+    monkeypatch.setattr("saferetry._kafka.partition._MOST", waiting)
     app = shop.app()
     shop.adding(app, together=together)
     shop.produce(range(100))
@@ -75,7 +81,9 @@ def test_progress_that_vanishes_while_a_consumer_runs_stops_it(shop: Shop) -> No
     assert shop.effects == [str(number) for number in range(10)]
 
 
-def test_messages_for_which_nothing_is_written_are_not_seen_again_after_a_clean_restart(shop: Shop) -> None:
+def test_messages_for_which_nothing_is_written_are_not_seen_again_after_a_clean_restart(
+    shop: Shop,
+) -> None:
     seen = []
     app = shop.app()
 
@@ -93,14 +101,18 @@ def test_messages_for_which_nothing_is_written_are_not_seen_again_after_a_clean_
     assert shop.effects == [str(number) for number in range(0, 50, 3)]
 
 
-def test_a_rival_that_did_only_the_first_message_of_a_group_takes_none_of_the_others(shop: Shop) -> None:
+def test_a_rival_that_did_only_the_first_message_of_a_group_takes_none_of_the_others(
+    shop: Shop,
+) -> None:
     shop.produce(range(10))
     app, rivals = shop.app(), iter([shop.db])
 
     def do_the_first_message(database: Any) -> None:
         with database.client.start_session() as session, session.start_transaction():
             database.by_rival.insert_one({"value": "0"}, session=session)
-            database.saferetry_progress.update_one({"next": 0}, {"$set": {"next": 1}}, session=session)
+            database.saferetry_progress.update_one(
+                {"next": 0}, {"$set": {"next": 1}}, session=session
+            )
 
     @app.topic(shop.name, together=10)
     def add(message: Any) -> None:
@@ -113,14 +125,20 @@ def test_a_rival_that_did_only_the_first_message_of_a_group_takes_none_of_the_ot
     assert shop.effects == [str(number) for number in range(1, 10)]
 
 
-def test_a_rival_that_has_done_all_messages_meanwhile_leaves_none_to_a_consumer_that_does_not_know(shop: Shop) -> None:
+def test_a_rival_that_has_done_all_messages_meanwhile_leaves_none_to_a_consumer_that_does_not_know(
+    shop: Shop,
+) -> None:
     shop.produce(range(10))
     app = shop.app()
 
     @app.topic(shop.name, together=10)
     def add(message: Any) -> None:
-        with ThreadPoolExecutor(1) as pool:  # before the transaction's first statement: no conflict warns the consumer
-            pool.submit(shop.db.saferetry_progress.update_one, {"next": 0}, {"$set": {"next": 10}}).result()
+        with ThreadPoolExecutor(
+            1
+        ) as pool:  # before the transaction's first statement: no conflict warns the consumer
+            pool.submit(
+                shop.db.saferetry_progress.update_one, {"next": 0}, {"$set": {"next": 10}}
+            ).result()
         app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
 
     shop.consume(app)
@@ -156,7 +174,9 @@ def test_a_topic_made_anew_begins_at_its_first_message(shop: Shop) -> None:
 
 
 def test_gaps_between_offsets_are_no_lost_messages(shop: Shop) -> None:
-    producer = Producer({"bootstrap.servers": shop.kafka.address, "transactional.id": shop.name, "log_level": 0})
+    producer = Producer(
+        {"bootstrap.servers": shop.kafka.address, "transactional.id": shop.name, "log_level": 0}
+    )
     producer.init_transactions(10)
     for number in range(10):
         producer.begin_transaction()

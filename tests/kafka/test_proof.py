@@ -9,7 +9,9 @@ from tests.kafka.proof import Proof
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("way", ["alone", "together", "batch"])
-def test_every_effect_takes_place_once_and_in_order_whatever_befalls_the_consumers(way: str) -> None:
+def test_every_effect_takes_place_once_and_in_order_whatever_befalls_the_consumers(
+    way: str,
+) -> None:
     outcome = Proof(way, consumers=2, partitions=3).run(1_000, 30)
     assert outcome.is_right, str(outcome)
 

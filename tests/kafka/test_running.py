@@ -19,10 +19,10 @@ from pymongo.errors import OperationFailure
 import saferetry
 from saferetry import App
 from saferetry.errors import ConfigurationError, SafeRetryError
-from saferetry.lab.broker import Broker
 from tests.conftest import RawClient
 from tests.kafka.shop import Shop
 from tests.support import Mongod, eventually, fail_command
+from tests.support.broker import Broker
 
 # What cannot work is said at the start
 
@@ -34,7 +34,9 @@ from tests.support import Mongod, eventually, fail_command
         ({"bootstrap.servers": "127.0.0.1:1"}, "127.0.0.1:1"),
     ],
 )
-def test_a_setting_that_cannot_work_is_named(shop: Shop, settings: dict[str, Any], words: str) -> None:
+def test_a_setting_that_cannot_work_is_named(
+    shop: Shop, settings: dict[str, Any], words: str
+) -> None:
     app = shop.app()
     shop.adding(app)
     with pytest.raises(SafeRetryError, match=words):
@@ -58,7 +60,9 @@ def test_dead_letters_whose_topic_does_not_exist_are_named_at_the_start(shop: Sh
         shop.run(app)
 
 
-def test_a_server_without_transactions_is_refused_before_any_message_has_failed(shop: Shop, standalone: Mongod) -> None:
+def test_a_server_without_transactions_is_refused_before_any_message_has_failed(
+    shop: Shop, standalone: Mongod
+) -> None:
     app = shop.app(standalone.uri)
     shop.adding(app, dead_letters=shop.dead)
     shop.produce(range(3))
@@ -89,7 +93,9 @@ async def test_run_inside_a_running_loop_says_how_to_call_it(shop: Shop) -> None
 # Handlers
 
 
-async def test_coroutine_handlers_run_in_the_loop_of_the_service_that_runs_the_app(shop: Shop) -> None:
+async def test_coroutine_handlers_run_in_the_loop_of_the_service_that_runs_the_app(
+    shop: Shop,
+) -> None:
     app = shop.app(client=saferetry.AsyncMongoClient)
     await app.client.admin.command("ping")
     loops = set()
@@ -111,7 +117,9 @@ def test_coroutine_handlers_run_without_a_loop_of_the_users(shop: Shop) -> None:
 
     @app.topic(shop.name, batch=True)
     async def add(messages: list[Any]) -> None:
-        await app.client[shop.db.name].effects.insert_many([{"value": each.value().decode()} for each in messages])
+        await app.client[shop.db.name].effects.insert_many(
+            [{"value": each.value().decode()} for each in messages]
+        )
 
     shop.produce(range(30))
     shop.consume(app)
@@ -152,7 +160,9 @@ def test_a_handler_that_calls_exit_ends_the_run(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("number", [None, signal.SIGTERM, signal.SIGINT])
-def test_a_run_ends_soon_and_the_next_one_goes_on_there(shop: Shop, number: signal.Signals | None) -> None:
+def test_a_run_ends_soon_and_the_next_one_goes_on_there(
+    shop: Shop, number: signal.Signals | None
+) -> None:
     app, seen = shop.app(), []
 
     @app.topic(shop.name, together=5)
@@ -181,7 +191,9 @@ def test_stop_before_the_run_has_begun_to_poll_ends_it_too(shop: Shop) -> None:
             pass
 
 
-def test_a_silent_broker_does_not_hold_up_the_end_of_the_run(open_shop: Callable[..., Shop], own_kafka: Broker) -> None:
+def test_a_silent_broker_does_not_hold_up_the_end_of_the_run(
+    open_shop: Callable[..., Shop], own_kafka: Broker
+) -> None:
     shop = open_shop(own_kafka)
     app = shop.app()
     shop.adding(app)
@@ -196,14 +208,24 @@ def test_a_silent_broker_does_not_hold_up_the_end_of_the_run(open_shop: Callable
 # What it survives
 
 
-def test_a_primary_that_is_away_for_longer_than_a_records_time_costs_no_message(shop: Shop, admin: RawClient) -> None:
+def test_a_primary_that_is_away_for_longer_than_a_records_time_costs_no_message(
+    shop: Shop, admin: RawClient
+) -> None:
     app = shop.app(record_ms=500, retry_ms=200)
     shop.adding(app, dead_letters=shop.dead, together=5)
     shop.produce(range(50))
     with shop.running(app) as run:
         eventually(lambda: len(shop.effects) >= 5)
-        for commands in (["insert"], ["update"], ["find"], ["commitTransaction"], ["insert", "update", "find"]):
-            with fail_command(admin, app_name=shop.name, commands=commands, errorCode=10107, closeConnection=False):
+        for commands in (
+            ["insert"],
+            ["update"],
+            ["find"],
+            ["commitTransaction"],
+            ["insert", "update", "find"],
+        ):
+            with fail_command(
+                admin, app_name=shop.name, commands=commands, errorCode=10107, closeConnection=False
+            ):
                 time.sleep(1.5)
                 assert not run.done()
             shop.produce(range(shop.produced[0], shop.produced[0] + 10))
@@ -211,8 +233,10 @@ def test_a_primary_that_is_away_for_longer_than_a_records_time_costs_no_message(
     assert shop.effects == [str(number) for number in range(100)]
 
 
-def test_an_idle_consumer_survives_an_absent_primary(shop: Shop, admin: RawClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("saferetry.kafka.partition._CHECK", 0.1)
+def test_an_idle_consumer_survives_an_absent_primary(
+    shop: Shop, admin: RawClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("saferetry._kafka.partition._CHECK", 0.1)
     app = shop.app(record_ms=500, retry_ms=200)
     shop.adding(app)
     shop.produce(range(3))
@@ -226,7 +250,9 @@ def test_an_idle_consumer_survives_an_absent_primary(shop: Shop, admin: RawClien
     assert shop.effects == ["0", "1", "2", "new"]
 
 
-def test_a_broker_that_is_silent_for_a_while_costs_nothing(open_shop: Callable[..., Shop], own_kafka: Broker) -> None:
+def test_a_broker_that_is_silent_for_a_while_costs_nothing(
+    open_shop: Callable[..., Shop], own_kafka: Broker
+) -> None:
     shop = open_shop(own_kafka)
     app = shop.app()
     shop.adding(app)
@@ -245,12 +271,16 @@ def test_a_consumer_starts_while_the_primary_changes(shop: Shop, admin: RawClien
     shop.adding(app)
     shop.produce(range(3))
     shop.db.saferetry_records.drop()
-    with fail_command(admin, app_name=shop.name, commands=["createIndexes"], errorCode=10107, times=3):
+    with fail_command(
+        admin, app_name=shop.name, commands=["createIndexes"], errorCode=10107, times=3
+    ):
         shop.consume(app)
     assert shop.effects == ["0", "1", "2"]
 
 
-def test_an_absent_primary_holds_up_an_assignment_and_does_not_end_the_run(shop: Shop, admin: RawClient) -> None:
+def test_an_absent_primary_holds_up_an_assignment_and_does_not_end_the_run(
+    shop: Shop, admin: RawClient
+) -> None:
     app = shop.app(record_ms=500, retry_ms=200)
     shop.adding(app)
     shop.produce(range(3))
@@ -268,7 +298,9 @@ def test_a_handler_whose_work_has_not_begun_when_it_returns_is_refused(shop: Sho
 
     @app.topic(shop.name)
     def handle(_message: Any) -> Any:
-        return (each for each in "steps")  # as of a generator or a coroutine function behind another decorator
+        return (
+            each for each in "steps"
+        )  # as of a generator or a coroutine function behind another decorator
 
     shop.produce(range(3))
     with pytest.raises(ConfigurationError, match="handle returned a generator"):
@@ -281,7 +313,9 @@ def test_errors_of_the_servers_are_never_the_messages_failure(shop: Shop, admin:
     shop.adding(app, dead_letters=shop.dead)
     shop.produce(range(3))
     with (
-        fail_command(admin, app_name=shop.name, commands=["update"], errorCode=13),  # no right to write the progress
+        fail_command(
+            admin, app_name=shop.name, commands=["update"], errorCode=13
+        ),  # no right to write the progress
         pytest.raises((SafeRetryError, OperationFailure)),
     ):
         shop.run(app)

@@ -22,7 +22,12 @@ from pymongo.errors import PyMongoError
 import saferetry
 from saferetry import App
 
-WAYS: dict[str, dict[str, Any]] = {"alone": {}, "together": {"together": 50}, "batch": {"batch": True}, "plain": {}}
+WAYS: dict[str, dict[str, Any]] = {
+    "alone": {},
+    "together": {"together": 50},
+    "batch": {"batch": True},
+    "plain": {},
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +51,9 @@ def report(job: Job, partitions: list[int]) -> None:
 def book(database: Any, messages: list[Any]) -> None:
     """Write a message's effects: two documents, so that one of them can be missing."""
     partition, count = messages[0].partition(), len(messages)
-    before = database.counters.find_one_and_update({"_id": partition}, {"$inc": {"count": count}}, upsert=True) or {"count": 0}
+    before = database.counters.find_one_and_update(
+        {"_id": partition}, {"$inc": {"count": count}}, upsert=True
+    ) or {"count": 0}
     numbers = range(before["count"], before["count"] + count)
     effects = [
         {"partition": partition, "offset": message.offset(), "number": number}

@@ -22,7 +22,9 @@ async def handle(records):
     return handle
 
 
-@pytest.mark.parametrize("key", ["repeated", "fails at once", "fails after a write", "sends nothing"])
+@pytest.mark.parametrize(
+    "key", ["repeated", "fails at once", "fails after a write", "sends nothing"]
+)
 async def test_plain_writes_after_the_first_call_are_stored(records, handle, key):
     if key.startswith("fails"):
         with pytest.raises(ValueError, match=key):

@@ -26,7 +26,12 @@ async def test_a_write_that_finds_nothing_to_change_is_no_work_done(records: Rec
     @records.once("order")
     async def ship(order: int) -> None:
         change = {"$set": {"is_shipped": True}}
-        if await done(records.db.orders.find_one_and_update({"_id": order, "is_paid": True}, change)) is not None:
+        if (
+            await done(
+                records.db.orders.find_one_and_update({"_id": order, "is_paid": True}, change)
+            )
+            is not None
+        ):
             await records.insert(order)
 
     records.real.orders.insert_one({"_id": 7})
@@ -38,7 +43,9 @@ async def test_a_write_that_finds_nothing_to_change_is_no_work_done(records: Rec
 
 
 @only_tasks
-async def test_functions_inside_another_one_take_turns_as_one_may_build_on_what_is_undone(records: Records) -> None:
+async def test_functions_inside_another_one_take_turns_as_one_may_build_on_what_is_undone(
+    records: Records,
+) -> None:
     @records.once("order")
     async def order(order: int, *, is_refused: bool) -> None:
         with suppress(DuplicateKeyError):
@@ -50,14 +57,18 @@ async def test_functions_inside_another_one_take_turns_as_one_may_build_on_what_
 
     @records.once()
     async def both(key: str) -> None:
-        await asyncio.gather(order(1, is_refused=True), order(2, is_refused=False), return_exceptions=True)
+        await asyncio.gather(
+            order(1, is_refused=True), order(2, is_refused=False), return_exceptions=True
+        )
 
     await both("k")
     assert (records.found(), records.found("_id", "customers")) == ([2], ["ann"])
 
 
 @only_tasks
-async def test_what_a_failed_function_still_does_is_no_part_of_the_one_around_it(records: Records) -> None:
+async def test_what_a_failed_function_still_does_is_no_part_of_the_one_around_it(
+    records: Records,
+) -> None:
     async def later() -> None:
         await asyncio.sleep(0.1)
         await records.insert("later")
@@ -82,7 +93,9 @@ async def test_what_a_failed_function_still_does_is_no_part_of_the_one_around_it
 
 
 @only_tasks
-async def test_a_task_that_is_left_behind_writes_on_its_own_also_during_the_commit(records: Records) -> None:
+async def test_a_task_that_is_left_behind_writes_on_its_own_also_during_the_commit(
+    records: Records,
+) -> None:
     tasks = list[Any]()
 
     async def later() -> None:
@@ -125,7 +138,9 @@ async def test_a_cursor_goes_on_behind_what_a_failed_function_has_read(records: 
     assert {*range(60)} - {*records.found()} == {*range(20, 30)}
 
 
-async def test_a_failed_function_gets_its_arguments_back_for_the_next_call(records: Records) -> None:
+async def test_a_failed_function_gets_its_arguments_back_for_the_next_call(
+    records: Records,
+) -> None:
     @records.once("number")
     async def store(number: int, items: list[int]) -> None:
         while items:
@@ -143,7 +158,9 @@ async def test_a_failed_function_gets_its_arguments_back_for_the_next_call(recor
     assert records.found() == [1, 2, 3]
 
 
-async def test_a_function_inside_another_one_runs_again_after_the_errors_that_it_names(records: Records) -> None:
+async def test_a_function_inside_another_one_runs_again_after_the_errors_that_it_names(
+    records: Records,
+) -> None:
     @records.once(retry_on=ValueError)
     async def pay(key: str) -> None:
         await done(records.db.c.insert_one({}))
@@ -158,7 +175,9 @@ async def test_a_function_inside_another_one_runs_again_after_the_errors_that_it
     assert (len(records.found()), records.runs) == (1, 4)
 
 
-async def test_a_function_that_always_fails_is_not_run_again_for_longer_than_a_records_time(records: Records) -> None:
+async def test_a_function_that_always_fails_is_not_run_again_for_longer_than_a_records_time(
+    records: Records,
+) -> None:
     records.connect(record_ms=300)
 
     @records.once(retry_on=ValueError)
@@ -186,7 +205,9 @@ async def test_the_callers_documents_have_the_ids_that_are_stored(records: Recor
     assert item["_id"] in records.found()
 
 
-async def test_what_is_made_again_after_an_expected_error_is_what_was_sent(records: Records) -> None:
+async def test_what_is_made_again_after_an_expected_error_is_what_was_sent(
+    records: Records,
+) -> None:
     """Whatever mapping it was, and with the `_id` that an object mapper puts into `$set`."""
     records.real.c.insert_one({"_id": "known"})
 
@@ -195,15 +216,24 @@ async def test_what_is_made_again_after_an_expected_error_is_what_was_sent(recor
         line: Any = UserDict(amount=0)
         for line["amount"] in range(3):
             await done(records.db.lines.insert_one(UserDict(line)))
-            await done(records.db.totals.update_one({"_id": line["amount"]}, {"$set": line}, upsert=True))
+            await done(
+                records.db.totals.update_one({"_id": line["amount"]}, {"$set": line}, upsert=True)
+            )
         new = SimpleNamespace(id=(await done(records.db.ids.insert_one({}))).inserted_id)
-        await done(records.db.users.update_one({"_id": new.id}, {"$set": {"_id": new.id, "name": "ann"}}, upsert=True))
+        await done(
+            records.db.users.update_one(
+                {"_id": new.id}, {"$set": {"_id": new.id, "name": "ann"}}, upsert=True
+            )
+        )
         with suppress(DuplicateKeyError):
             await records.insert("known")
 
     await done(handle("k"))
     assert records.runs == 1
-    assert (records.found("amount", "lines"), records.found("amount", "totals")) == ([0, 1, 2], [0, 1, 2])
+    assert (records.found("amount", "lines"), records.found("amount", "totals")) == (
+        [0, 1, 2],
+        [0, 1, 2],
+    )
     assert records.found("name", "users") == ["ann"]
 
 
@@ -230,7 +260,9 @@ async def test_a_write_under_way_when_its_function_fails_is_undone_too(records: 
 
     @records.once()
     async def pay(key: str) -> None:
-        await asyncio.gather(done(records.db.c.update_one({"_id": 1}, {"$inc": {"n": 5}}, upsert=True)), check())
+        await asyncio.gather(
+            done(records.db.c.update_one({"_id": 1}, {"$inc": {"n": 5}}, upsert=True)), check()
+        )
 
     @records.once()
     async def order(key: str) -> None:
@@ -259,7 +291,9 @@ async def test_a_call_that_was_given_up_gets_its_arguments_back(records: Records
 
 
 @only_tasks
-async def test_a_task_of_a_function_that_had_nothing_to_do_writes_on_its_own(records: Records) -> None:
+async def test_a_task_of_a_function_that_had_nothing_to_do_writes_on_its_own(
+    records: Records,
+) -> None:
     tasks = list[Any]()
 
     async def later() -> None:
@@ -309,7 +343,9 @@ async def test_arguments_that_are_equal_and_used_up_are_restored(records: Record
     assert records.found() == [1, 2, 3]
 
 
-async def test_an_index_made_where_others_change_what_was_read_does_not_keep_it_going_for_ever(records: Records) -> None:
+async def test_an_index_made_where_others_change_what_was_read_does_not_keep_it_going_for_ever(
+    records: Records,
+) -> None:
     records.connect(record_ms=50)
 
     def change() -> None:

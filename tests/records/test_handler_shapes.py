@@ -13,7 +13,13 @@ import pytest
 from bson.datetime_ms import DatetimeMS
 from bson.errors import InvalidBSON, InvalidDocument
 from pymongo import InsertOne, UpdateOne
-from pymongo.errors import AutoReconnect, BulkWriteError, DuplicateKeyError, ExecutionTimeout, PyMongoError
+from pymongo.errors import (
+    AutoReconnect,
+    BulkWriteError,
+    DuplicateKeyError,
+    ExecutionTimeout,
+    PyMongoError,
+)
 
 from saferetry.errors import KeyReusedError
 from tests.support import Mongod
@@ -40,7 +46,9 @@ async def test_a_handler_may_use_up_its_argument(records: Records, by_name: bool
     assert records.found() == [1, 2, 3, 4]
 
 
-async def test_after_an_error_the_callers_documents_are_as_before_since_it_may_call_again(records: Records) -> None:
+async def test_after_an_error_the_callers_documents_are_as_before_since_it_may_call_again(
+    records: Records,
+) -> None:
     @records.once()
     async def handle(key: str, order: dict[str, Any]) -> None:
         order["state"] = "new"
@@ -54,7 +62,9 @@ async def test_after_an_error_the_callers_documents_are_as_before_since_it_may_c
 
 
 @pytest.mark.usefixtures("handlers_run_again")
-async def test_the_callers_documents_are_as_the_last_execution_has_left_them(records: Records) -> None:
+async def test_the_callers_documents_are_as_the_last_execution_has_left_them(
+    records: Records,
+) -> None:
     @records.once()
     async def handle(key: str, order: dict[str, Any], numbers: list[int]) -> None:
         numbers.append(records.runs)
@@ -69,7 +79,9 @@ async def test_the_callers_documents_are_as_the_last_execution_has_left_them(rec
     assert numbers == [records.runs] == [2]
 
 
-async def test_consumers_that_use_up_messages_and_meet_in_one_document_lose_none(records: Records) -> None:
+async def test_consumers_that_use_up_messages_and_meet_in_one_document_lose_none(
+    records: Records,
+) -> None:
     @records.once(lambda message: message["key"])
     async def handle(message: dict[str, Any]) -> None:
         while message["lines"]:
@@ -77,14 +89,20 @@ async def test_consumers_that_use_up_messages_and_meet_in_one_document_lose_none
             await count(records)
 
     for first in range(0, 16, 4):
-        await records.at_once(handle, *({"key": key, "lines": [1, 2, 3]} for key in range(first, first + 4)))
+        await records.at_once(
+            handle, *({"key": key, "lines": [1, 2, 3]} for key in range(first, first + 4))
+        )
     assert len(records.found()) == 48
     assert records.found("n", "totals") == [48]
 
 
 @pytest.mark.usefixtures("handlers_run_again")
-@pytest.mark.parametrize(("caught", "calls"), [(AutoReconnect, 6), (Exception, 6), (BaseException, 8)])
-async def test_a_loop_until_it_works_ends(records: Records, caught: type[BaseException], calls: int) -> None:
+@pytest.mark.parametrize(
+    ("caught", "calls"), [(AutoReconnect, 6), (Exception, 6), (BaseException, 8)]
+)
+async def test_a_loop_until_it_works_ends(
+    records: Records, caught: type[BaseException], calls: int
+) -> None:
     called = []
 
     @records.once()
@@ -101,14 +119,20 @@ async def test_a_loop_until_it_works_ends(records: Records, caught: type[BaseExc
     records.proxy.arm(command="insert", skip=1)
     await done(handle("k"))
     assert records.found() == [0, 1, 2]
-    assert len(called) == calls  # after the lost reply the handler is left at its next operation, if it lets itself be left
+    assert (
+        len(called) == calls
+    )  # after the lost reply the handler is left at its next operation, if it lets itself be left
 
 
 @pytest.mark.parametrize("caught", [DuplicateKeyError, BaseException])
 @pytest.mark.parametrize("field", ["_id", "number", "at.place"])
-async def test_the_next_free_number_is_found(records: Records, caught: type[BaseException], field: str) -> None:
+async def test_the_next_free_number_is_found(
+    records: Records, caught: type[BaseException], field: str
+) -> None:
     def document(number: int) -> dict[str, Any]:
-        return {"_id": 77, "number": 77} | ({"at": {"place": number}} if field == "at.place" else {field: number})
+        return {"_id": 77, "number": 77} | (
+            {"at": {"place": number}} if field == "at.place" else {field: number}
+        )
 
     if field != "_id":
         records.real.c.create_index(field, unique=True)
@@ -146,7 +170,9 @@ async def test_a_handler_called_by_another_one_takes_part_in_it_once(records: Re
     assert records.found("line") == [1, 2, 3]
 
 
-async def test_a_handler_that_fails_inside_another_one_leaves_nothing_half_done(records: Records) -> None:
+async def test_a_handler_that_fails_inside_another_one_leaves_nothing_half_done(
+    records: Records,
+) -> None:
     @records.once("line")
     async def book(line: int) -> None:
         await records.insert(line)
@@ -166,7 +192,9 @@ async def test_a_handler_that_fails_inside_another_one_leaves_nothing_half_done(
 
 
 @pytest.mark.parametrize("api", ["async"], indirect=True)
-async def test_a_handler_given_up_inside_another_one_leaves_nothing_half_done(records: Records) -> None:
+async def test_a_handler_given_up_inside_another_one_leaves_nothing_half_done(
+    records: Records,
+) -> None:
     @records.once()
     async def pay(key: str) -> None:
         await records.insert("from")
@@ -222,7 +250,9 @@ async def test_two_records_that_share_a_key_are_told_apart(records: Records, key
     assert records.found() == [1]
 
 
-async def test_a_record_that_writes_nothing_leaves_no_entry_and_commits_nothing(records: Records) -> None:
+async def test_a_record_that_writes_nothing_leaves_no_entry_and_commits_nothing(
+    records: Records,
+) -> None:
     @records.once()
     async def handle(key: str) -> None:
         await done(records.db.c.find_one({"wanted": key}))
@@ -246,7 +276,9 @@ async def test_what_comes_before_a_busy_document_is_done_once(records: Records) 
     assert records.runs == 8
 
 
-async def test_a_document_held_for_longer_than_a_record_may_take_fails_nobody(records: Records) -> None:
+async def test_a_document_held_for_longer_than_a_record_may_take_fails_nobody(
+    records: Records,
+) -> None:
     records.connect(record_ms=300)
 
     @records.once()
@@ -261,7 +293,9 @@ async def test_a_document_held_for_longer_than_a_record_may_take_fails_nobody(re
 
 
 @pytest.mark.parametrize("is_unique", [False, True])
-async def test_requests_at_once_get_the_same_receipt_whatever_the_handlers_own_guard(records: Records, is_unique: bool) -> None:
+async def test_requests_at_once_get_the_same_receipt_whatever_the_handlers_own_guard(
+    records: Records, is_unique: bool
+) -> None:
     if is_unique:
         records.real.c.create_index("order", unique=True)
 
@@ -269,7 +303,9 @@ async def test_requests_at_once_get_the_same_receipt_whatever_the_handlers_own_g
     async def handle(order: int) -> str | None:
         if not is_unique and await done(records.db.c.find_one({"order": order})):
             return None
-        await done(records.db.c.insert_one({"order": order}))  # a duplicate is an error of the handler
+        await done(
+            records.db.c.insert_one({"order": order})
+        )  # a duplicate is an error of the handler
         return f"receipt {order}"
 
     for order in range(8):
@@ -283,10 +319,14 @@ for _ in range(100_000):  # Python 3.13 can encode 5,000, which the server refus
 
 
 @pytest.mark.parametrize(
-    "value", [object(), "\ud800", 2**64, DEEP, "x" * 17_000_000], ids=["object", "surrogate", "large", "deep", "long"]
+    "value",
+    [object(), "\ud800", 2**64, DEEP, "x" * 17_000_000],
+    ids=["object", "surrogate", "large", "deep", "long"],
 )
 @pytest.mark.parametrize("place", [0, 1, 2])
-async def test_a_document_that_cannot_be_encoded_dooms_nothing(records: Records, value: object, place: int) -> None:
+async def test_a_document_that_cannot_be_encoded_dooms_nothing(
+    records: Records, value: object, place: int
+) -> None:
     @records.once()
     async def handle(key: str) -> None:
         for number in range(3):
@@ -305,7 +345,9 @@ UNREADABLE: dict[str, Callable[[Any], Any]] = {
     "count": lambda c: c.count_documents({"x": object()}),
     "aggregate": lambda c: c.aggregate([{"$match": {"x": object()}}]),
     "update": lambda c: c.update_many({"x": object()}, {"$set": {"x": 1}}),
-    "bulk": lambda c: c.bulk_write([InsertOne({"_id": "first of a bulk"}), UpdateOne({}, {"$set": {"x": object()}})]),
+    "bulk": lambda c: c.bulk_write(
+        [InsertOne({"_id": "first of a bulk"}), UpdateOne({}, {"$set": {"x": object()}})]
+    ),
 }
 
 
@@ -322,7 +364,9 @@ async def test_what_was_sent_is_kept_and_what_was_not_is_no_error_of_the_transac
             await done(call(records.db.c))
 
     await done(handle("k"))
-    assert records.found() == ["before"] * (not is_first) + ["first of a bulk"] * (call is UNREADABLE["bulk"])
+    assert records.found() == ["before"] * (not is_first) + ["first of a bulk"] * (
+        call is UNREADABLE["bulk"]
+    )
 
 
 async def test_a_write_whose_reply_cannot_be_decoded_is_kept(records: Records) -> None:
@@ -337,7 +381,9 @@ async def test_a_write_whose_reply_cannot_be_decoded_is_kept(records: Records) -
     assert records.real.c.count_documents({"n": 1}) == 1
 
 
-async def test_a_read_given_up_by_the_handlers_own_limit_is_as_without_a_record(records: Records) -> None:
+async def test_a_read_given_up_by_the_handlers_own_limit_is_as_without_a_record(
+    records: Records,
+) -> None:
     records.real.c.insert_many([{"_id": number} for number in range(20)])
 
     @records.once()
@@ -372,7 +418,9 @@ async def test_many_refused_members_of_a_bulk_take_no_waiting(records: Records) 
     @records.once()
     async def handle(key: str) -> int:
         with pytest.raises(BulkWriteError) as caught:
-            await done(records.db.c.insert_many([{"_id": number} for number in range(200)], ordered=False))
+            await done(
+                records.db.c.insert_many([{"_id": number} for number in range(200)], ordered=False)
+            )
         return len(caught.value.details["writeErrors"])
 
     began = time.monotonic()
@@ -381,7 +429,9 @@ async def test_many_refused_members_of_a_bulk_take_no_waiting(records: Records) 
     assert len(records.found()) == 200
 
 
-async def test_another_cluster_is_written_to_as_without_a_record(records: Records, standalone: Mongod) -> None:
+async def test_another_cluster_is_written_to_as_without_a_record(
+    records: Records, standalone: Mongod
+) -> None:
     other = records.api.client(standalone.uri)[records.real.name]
 
     @records.once()

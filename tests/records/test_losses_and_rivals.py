@@ -141,7 +141,9 @@ async def test_processes_with_the_same_record_at_the_same_time_do_it_once_and_al
     assert records.found("n", "totals") == [2]
 
 
-async def test_a_transaction_that_the_server_ends_at_its_commit_is_made_again(records: Records, admin: RawClient) -> None:
+async def test_a_transaction_that_the_server_ends_at_its_commit_is_made_again(
+    records: Records, admin: RawClient
+) -> None:
     def end() -> None:
         admin.admin.command("killSessions", [records.log.commands("insert")[-1]["lsid"]])
 
@@ -174,11 +176,15 @@ async def test_what_ends_a_transaction_too_late_does_not_strike_the_next_write(
 
 
 @pytest.mark.parametrize("api", ["async"], indirect=True)
-async def test_ending_a_cancelled_transaction_does_not_strike_the_next_write(records: Records) -> None:
+async def test_ending_a_cancelled_transaction_does_not_strike_the_next_write(
+    records: Records,
+) -> None:
     @records.once()
     async def handle(key: str) -> None:
         await records.insert(key)
-        asyncio.get_running_loop().call_later(0.1, call.cancel)  # while the transaction is being ended
+        asyncio.get_running_loop().call_later(
+            0.1, call.cancel
+        )  # while the transaction is being ended
         raise ValueError
 
     await records.insert("k")
@@ -196,7 +202,9 @@ async def test_a_record_reads_all_that_was_acknowledged_before_it(records: Recor
     assert records.log.commands("insert")[0]["readConcern"]["level"] == "local"
 
 
-async def test_a_server_that_stays_away_ends_the_record_with_the_drivers_error(records: Records) -> None:
+async def test_a_server_that_stays_away_ends_the_record_with_the_drivers_error(
+    records: Records,
+) -> None:
     records.connect(record_ms=300, socketTimeoutMS=100, serverSelectionTimeoutMS=100)
     handle = adding_up(records)
     await done(handle("first"))
@@ -209,7 +217,9 @@ async def test_a_server_that_stays_away_ends_the_record_with_the_drivers_error(r
     assert records.found("n", "totals") == [2]
 
 
-async def test_who_has_waited_for_a_call_of_the_same_record_does_not_do_it_all_again(records: Records) -> None:
+async def test_who_has_waited_for_a_call_of_the_same_record_does_not_do_it_all_again(
+    records: Records,
+) -> None:
     ends: list[str] = []
 
     @records.once()
@@ -224,18 +234,29 @@ async def test_who_has_waited_for_a_call_of_the_same_record_does_not_do_it_all_a
     assert ends == ["first", "k"]
 
 
-async def test_a_statement_that_was_slow_has_worked_though_its_record_cannot_be_asked_for(records: Records) -> None:
+async def test_a_statement_that_was_slow_has_worked_though_its_record_cannot_be_asked_for(
+    records: Records,
+) -> None:
     handle = adding_up(records)
     await done(handle("first"))
     with ExitStack() as stack:
-        refused = fail_command(records.real.client, app_name=records.app.name, commands=["find"], times=1, errorCode=13)
-        records.proxy.arm(command="update", mode="delay_reply", delay=0.2, on_hit=lambda: stack.enter_context(refused))
+        refused = fail_command(
+            records.real.client, app_name=records.app.name, commands=["find"], times=1, errorCode=13
+        )
+        records.proxy.arm(
+            command="update",
+            mode="delay_reply",
+            delay=0.2,
+            on_hit=lambda: stack.enter_context(refused),
+        )
         assert await done(handle("k")) == "did k"
     assert (records.runs, records.found("n", "totals")) == (2, [2])
 
 
 @pytest.mark.parametrize("is_early", [True, False])
-async def test_nobody_hears_of_a_failure_before_the_entry_was_asked(records: Records, is_early: bool) -> None:
+async def test_nobody_hears_of_a_failure_before_the_entry_was_asked(
+    records: Records, is_early: bool
+) -> None:
     """Another call may have done it: a customer who has paid must not be told that he could not."""
 
     @records.once()
@@ -253,10 +274,14 @@ async def test_nobody_hears_of_a_failure_before_the_entry_was_asked(records: Rec
     began = time.monotonic()
     with pytest.raises(PyMongoError) as caught, pymongo.timeout(0.5):
         await done(handle("k"))
-    assert time.monotonic() - began < 4  # the caller's time, and a little for the locks and the answer
+    assert (
+        time.monotonic() - began < 4
+    )  # the caller's time, and a little for the locks and the answer
     stop()
     records.proxy.recover()
-    records.real.client.admin.command("killAllSessions", [])  # else its locks stay until somebody waits for them
+    records.real.client.admin.command(
+        "killAllSessions", []
+    )  # else its locks stay until somebody waits for them
     assert isinstance(caught.value.__cause__, ValueError) != is_early
     assert "all or not at all" in str(caught.value.__notes__)
     assert len(caught.value.__notes__) == 1
@@ -274,33 +299,58 @@ async def test_a_commit_whose_answer_comes_too_late_is_no_failure(records: Recor
 async def test_a_commit_that_is_refused_is_no_success(records: Records) -> None:
     handle = adding_up(records)
     await done(handle("first"))
-    no_space = fail_command(records.real.client, app_name=records.app.name, commands=["commitTransaction"], errorCode=14031)
+    no_space = fail_command(
+        records.real.client,
+        app_name=records.app.name,
+        commands=["commitTransaction"],
+        errorCode=14031,
+    )
     with no_space, pytest.raises(OperationFailure):
         await done(handle("k"))
     assert (records.runs, records.found("n", "totals")) == (2, [1])
     assert await done(handle("k")) == "did k"
 
 
-async def test_a_login_refused_for_a_moment_at_the_commit_is_no_failure(records: Records, login: dict[str, str]) -> None:
+async def test_a_login_refused_for_a_moment_at_the_commit_is_no_failure(
+    records: Records, login: dict[str, str]
+) -> None:
     records._login.update(login, authSource="admin")
     records.connect()
     handle = adding_up(records)
     await done(handle("first"))
     with ExitStack() as stack:
         logins = ["saslStart", "saslContinue"]
-        refused = fail_command(records.real.client, app_name=records.app.name, commands=logins, times=1, errorCode=18)
-        records.proxy.arm(command="commitTransaction", mode="cut", on_hit=lambda: stack.enter_context(refused))
+        refused = fail_command(
+            records.real.client, app_name=records.app.name, commands=logins, times=1, errorCode=18
+        )
+        records.proxy.arm(
+            command="commitTransaction", mode="cut", on_hit=lambda: stack.enter_context(refused)
+        )
         assert await done(handle("k")) == "did k"
     assert records.found("n", "totals") == [2]
 
 
-async def test_a_majority_that_comes_late_is_waited_for_at_the_commit_and_repeats_no_write(records: Records) -> None:
+async def test_a_majority_that_comes_late_is_waited_for_at_the_commit_and_repeats_no_write(
+    records: Records,
+) -> None:
     handle = adding_up(records)
     await done(handle("first"))
-    late = {"code": 64, "errmsg": "waiting for replication timed out", "errInfo": {"wtimeout": True}}
+    late = {
+        "code": 64,
+        "errmsg": "waiting for replication timed out",
+        "errInfo": {"wtimeout": True},
+    }
     for number, command in enumerate(["commitTransaction", "update"]):
-        with fail_command(records.real.client, app_name=records.app.name, commands=[command], times=1, writeConcernError=late):
-            if command == "update":  # no server says so in a transaction: refused, with nothing half done
+        with fail_command(
+            records.real.client,
+            app_name=records.app.name,
+            commands=[command],
+            times=1,
+            writeConcernError=late,
+        ):
+            if (
+                command == "update"
+            ):  # no server says so in a transaction: refused, with nothing half done
                 with pytest.raises(WTimeoutError):
                     await done(handle(command))
         await done(handle(command))
@@ -315,7 +365,9 @@ URI_OPTIONS: list[dict[str, Any]] = [
 
 
 @pytest.mark.parametrize("options", URI_OPTIONS, ids=str)
-async def test_options_of_the_uri_and_lost_batches_do_not_get_in_the_way(records: Records, options: dict[str, Any]) -> None:
+async def test_options_of_the_uri_and_lost_batches_do_not_get_in_the_way(
+    records: Records, options: dict[str, Any]
+) -> None:
     records.real.source.insert_many([{"_id": number} for number in range(3)])
     records.connect(**options)
 
@@ -339,7 +391,9 @@ async def test_a_file_in_gridfs_is_written_whole_and_once(records: Records) -> N
 
     @records.once()
     async def handle(key: str) -> None:
-        files: Any = gridfs.AsyncGridFS(records.db) if records.api.is_async else gridfs.GridFS(records.db)
+        files: Any = (
+            gridfs.AsyncGridFS(records.db) if records.api.is_async else gridfs.GridFS(records.db)
+        )
         await done(files.put(b"x" * 600_000, filename=key))
 
     records.proxy.arm(command="insert", skip=1)
@@ -354,5 +408,9 @@ async def test_an_entry_expires_by_the_servers_clock(records: Records) -> None:
     await done(adding_up(records)("k"))
     (expires,) = records.found("expires", "saferetry_records")
     assert timedelta(days=14) <= expires.replace(tzinfo=UTC) - now < timedelta(days=14, minutes=1)
-    assert expires.microsecond == 0  # the server's clock, as a session hears it, counts whole seconds
-    assert records.real.saferetry_records.index_information()["expires_1"]["expireAfterSeconds"] == 0
+    assert (
+        expires.microsecond == 0
+    )  # the server's clock, as a session hears it, counts whole seconds
+    assert (
+        records.real.saferetry_records.index_information()["expires_1"]["expireAfterSeconds"] == 0
+    )

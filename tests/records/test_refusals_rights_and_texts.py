@@ -26,7 +26,11 @@ from tests.support.recording import Records
 async def entered(stack: AsyncExitStack, context: Any) -> Any:
     """Enter a context of either half."""
     context = await done(context)
-    return await stack.enter_async_context(context) if hasattr(context, "__aenter__") else stack.enter_context(context)
+    return (
+        await stack.enter_async_context(context)
+        if hasattr(context, "__aenter__")
+        else stack.enter_context(context)
+    )
 
 
 def in_own_session(way: str) -> Callable[[Records], Awaitable[object]]:
@@ -47,8 +51,12 @@ OURS: dict[str, Callable[[Records], Awaitable[object]]] = {
     "a session": in_own_session(""),
     "a transaction": in_own_session("start_transaction"),
     "a bound session": in_own_session("bind"),
-    "another client": lambda records: done(records.api.client(records.proxy.uri())[records.real.name].c.insert_one({})),
-    "PyMongo's client": lambda records: done(records.api.plain_client(records.proxy.uri())[records.real.name].c.insert_one({})),
+    "another client": lambda records: done(
+        records.api.client(records.proxy.uri())[records.real.name].c.insert_one({})
+    ),
+    "PyMongo's client": lambda records: done(
+        records.api.plain_client(records.proxy.uri())[records.real.name].c.insert_one({})
+    ),
 }
 THE_SERVERS: dict[str, Callable[[Records], Awaitable[object]]] = {
     "names": lambda records: done(records.db.list_collection_names()),
@@ -58,7 +66,9 @@ THE_SERVERS: dict[str, Callable[[Records], Awaitable[object]]] = {
 }
 
 
-@pytest.mark.parametrize(("operation", "is_ours"), [(name, name in OURS) for name in OURS | THE_SERVERS])
+@pytest.mark.parametrize(
+    ("operation", "is_ours"), [(name, name in OURS) for name in OURS | THE_SERVERS]
+)
 @pytest.mark.parametrize("is_first", [True, False])
 async def test_what_cannot_be_part_of_a_record_ends_it_even_if_its_error_is_caught(
     records: Records, operation: str, is_ours: bool, is_first: bool
@@ -80,7 +90,9 @@ async def test_what_cannot_be_part_of_a_record_ends_it_even_if_its_error_is_caug
     with pytest.raises((errors.RefusedInRecordError, OperationFailure)) as caught:
         await done(handle("k"))
     assert isinstance(caught.value, errors.RefusedInRecordError) == is_ours
-    assert ("nothing was committed" if is_ours else "before or after the record") in caught.value.__notes__[0]
+    assert (
+        "nothing was committed" if is_ours else "before or after the record"
+    ) in caught.value.__notes__[0]
     assert records.found() == []
     assert records.runs == 1
 
@@ -95,13 +107,21 @@ async def test_an_index_that_cannot_be_made_now_is_no_failure(records: Records) 
         await records.insert(key)
 
     await done(handle("first"))
-    with fail_command(records.real.client, app_name=records.app.name, commands=["createIndexes"], times=1, errorCode=365):
+    with fail_command(
+        records.real.client,
+        app_name=records.app.name,
+        commands=["createIndexes"],
+        times=1,
+        errorCode=365,
+    ):
         await done(handle("k"))
     assert records.found() == ["first", "k"]
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-async def test_indexes_and_lists_are_made_beside_a_record_and_stay(records: Records, is_first: bool) -> None:
+async def test_indexes_and_lists_are_made_beside_a_record_and_stay(
+    records: Records, is_first: bool
+) -> None:
     """An ODM makes a model's indexes at first use, and never again in this process."""
 
     @records.once()
@@ -110,7 +130,9 @@ async def test_indexes_and_lists_are_made_beside_a_record_and_stay(records: Reco
             await records.insert("before")
         await done(records.db.c.create_index("x", unique=True))
         kind: Any = gridfs.AsyncGridFS if records.api.is_async else gridfs.GridFS
-        await done(kind(records.db).put(b"text", _id=key))  # it makes its indexes with the first file
+        await done(
+            kind(records.db).put(b"text", _id=key)
+        )  # it makes its indexes with the first file
         await records.insert("after", x=key)
         if key == "bad":
             raise ValueError
@@ -148,7 +170,10 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RawClient]:
     ],
 )
 async def test_who_may_read_and_write_one_database_gets_every_promise(
-    api: Api, root: RawClient, proxy: Callable[..., Proxy], promise: Callable[[Records], Awaitable[None]]
+    api: Api,
+    root: RawClient,
+    proxy: Callable[..., Proxy],
+    promise: Callable[[Records], Awaitable[None]],
 ) -> None:
     database, (_, port) = random_name("test"), root.address or ("", 0)
     root[database].command("createUser", "user", pwd="pwd", roles=["readWrite"])
@@ -159,7 +184,9 @@ async def test_who_may_read_and_write_one_database_gets_every_promise(
 
 
 @pytest.mark.usefixtures("handlers_run_again")
-async def test_no_text_of_ours_holds_what_users_store(records: Records, caplog: pytest.LogCaptureFixture) -> None:
+async def test_no_text_of_ours_holds_what_users_store(
+    records: Records, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.DEBUG, "saferetry")
     secret, unknown_to_bson = "planted", object()
     texts: list[object] = []
@@ -189,7 +216,9 @@ async def test_no_text_of_ours_holds_what_users_store(records: Records, caplog: 
         with pytest.raises((errors.SafeRetryError, TypeError)) as caught:
             await done(handle(*arguments))
         texts += [str(caught.value), *getattr(caught.value, "__notes__", [])]
-    with pytest.raises(OperationFailure) as caught_by_server:  # its text is the driver's; the note is ours
+    with pytest.raises(
+        OperationFailure
+    ) as caught_by_server:  # its text is the driver's; the note is ours
         await done(handle(f"{secret}, 3", secret, "drop"))
     texts += caught_by_server.value.__notes__
     stop()

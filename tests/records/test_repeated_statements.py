@@ -41,13 +41,22 @@ STATEMENTS: dict[str, Callable[[Any], Any]] = {
 
 def said(result: Any) -> Any:
     """Return a result without what the server says of itself."""
-    fields = ("inserted_id", "inserted_ids", "matched_count", "modified_count", "deleted_count", "bulk_api_result")
+    fields = (
+        "inserted_id",
+        "inserted_ids",
+        "matched_count",
+        "modified_count",
+        "deleted_count",
+        "bulk_api_result",
+    )
     return {name: getattr(result, name) for name in fields if hasattr(type(result), name)} or result
 
 
 @pytest.mark.parametrize("statement", STATEMENTS.values(), ids=STATEMENTS)
 @pytest.mark.parametrize("lost", ["c", "last"], ids=["is lost", "comes before what is lost"])
-async def test_a_handler_runs_once_though_its_transaction_is_lost(records: Records, statement: Any, lost: str) -> None:
+async def test_a_handler_runs_once_though_its_transaction_is_lost(
+    records: Records, statement: Any, lost: str
+) -> None:
     expected = []
 
     @records.once()
@@ -206,7 +215,12 @@ async def test_a_handler_runs_again_if_a_read_has_changed(records: Records) -> N
         await done(records.db.stock.update_one({"_id": 1}, {"$inc": {"left": -1}}))
         return "reserved"
 
-    assert sorted(await records.at_once(reserve, *range(4))) == ["reserved", "sold out", "sold out", "sold out"]
+    assert sorted(await records.at_once(reserve, *range(4))) == [
+        "reserved",
+        "sold out",
+        "sold out",
+        "sold out",
+    ]
     assert records.found("left", "stock") == [0]
 
 
@@ -222,7 +236,9 @@ CHANGED: dict[str, Change] = {
 
 
 @pytest.mark.parametrize("use", CHANGED.values(), ids=CHANGED)
-async def test_what_is_sent_again_is_what_was_sent_whatever_the_handler_has_made_of_it(records: Records, use: Change) -> None:
+async def test_what_is_sent_again_is_what_was_sent_whatever_the_handler_has_made_of_it(
+    records: Records, use: Change
+) -> None:
     records.real.customers.insert_one({"_id": "ann"})
 
     @records.once()
@@ -236,21 +252,30 @@ async def test_what_is_sent_again_is_what_was_sent_whatever_the_handler_has_made
 
     await done(handle("k"))
     assert records.runs == 1
-    assert {str(lines) for name in ("lines", "of") for lines in records.found(name)} <= {"[7]", "None"}
+    assert {str(lines) for name in ("lines", "of") for lines in records.found(name)} <= {
+        "[7]",
+        "None",
+    }
 
 
 UPSERTS: dict[str, Callable[[Any], Any]] = {
     "update_one": lambda c: c.update_one({"sku": 7}, {"$inc": {"left": -1}}, upsert=True),
     "update_many": lambda c: c.update_many({"sku": 7}, {"$setOnInsert": {"left": -1}}, upsert=True),
     "replace_one": lambda c: c.replace_one({"sku": 7}, {"left": -1}, upsert=True),
-    "bulk_write": lambda c: c.bulk_write([InsertOne({}), UpdateOne({"sku": 7}, {"$inc": {"left": -1}}, upsert=True)]),
-    "find_one_and_update": lambda c: c.find_one_and_update({"sku": 7}, {"$inc": {"left": -1}}, upsert=True),
+    "bulk_write": lambda c: c.bulk_write(
+        [InsertOne({}), UpdateOne({"sku": 7}, {"$inc": {"left": -1}}, upsert=True)]
+    ),
+    "find_one_and_update": lambda c: c.find_one_and_update(
+        {"sku": 7}, {"$inc": {"left": -1}}, upsert=True
+    ),
     "a pipeline": lambda c: c.update_one({"sku": 7}, [{"$set": {"left": -1}}], upsert=True),
 }
 
 
 @pytest.mark.parametrize("upsert", UPSERTS.values(), ids=UPSERTS)
-async def test_a_document_made_by_an_upsert_keeps_the_id_that_the_handler_has_seen(records: Records, upsert: Any) -> None:
+async def test_a_document_made_by_an_upsert_keeps_the_id_that_the_handler_has_seen(
+    records: Records, upsert: Any
+) -> None:
     records.real.customers.insert_one({"_id": "ann"})
 
     @records.once()
@@ -269,7 +294,9 @@ async def test_a_document_made_by_an_upsert_keeps_the_id_that_the_handler_has_se
 EXPECTED: dict[str, Callable[[Any], Any]] = {
     "a duplicate": lambda c: c.insert_one({"_id": 1}),
     "a duplicate of a sparse index": lambda c: c.insert_one({"sku": 7}),
-    "a duplicate by an upsert": lambda c: c.update_one({"_id": 9}, {"$set": {"sku": 7}}, upsert=True),
+    "a duplicate by an upsert": lambda c: c.update_one(
+        {"_id": 9}, {"$set": {"sku": 7}}, upsert=True
+    ),
     "a document that is not allowed": lambda c: c.insert_one({"_id": 9, "n": "many"}),
     "members of a list": lambda c: c.insert_many([{"_id": n} for n in range(5)], ordered=False),
     "members of an ordered list": lambda c: c.insert_many([{"_id": n} for n in range(5)]),
@@ -285,14 +312,18 @@ EXPECTED: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize("refused", EXPECTED.values(), ids=EXPECTED)
-async def test_an_error_that_a_handler_expects_is_as_without_a_record(records: Records, refused: Any) -> None:
+async def test_an_error_that_a_handler_expects_is_as_without_a_record(
+    records: Records, refused: Any
+) -> None:
     said: list[object] = []
 
     async def work(collection: Any) -> None:
         await done(collection.insert_one({"_id": "first"}))
         with pytest.raises(PyMongoError) as caught:
             await done(refused(collection))
-        said.append((type(caught.value), getattr(caught.value, "code", None), members(caught.value)))
+        said.append(
+            (type(caught.value), getattr(caught.value, "code", None), members(caught.value))
+        )
         await done(collection.update_one({"_id": 1}, {"$inc": {"n": 10}}))
 
     @records.once()
@@ -315,11 +346,17 @@ async def test_an_error_that_a_handler_expects_is_as_without_a_record(records: R
 def members(error: PyMongoError) -> Any:
     """Return what a bulk's error tells of its members."""
     details = getattr(error, "details", None) or {}
-    counts = {name: count for name, count in details.items() if name.startswith("n") and isinstance(count, int)}
+    counts = {
+        name: count
+        for name, count in details.items()
+        if name.startswith("n") and isinstance(count, int)
+    }
     return counts, [(member["index"], member["code"]) for member in details.get("writeErrors", ())]
 
 
-async def test_a_cursor_that_gets_its_batches_unasked_goes_on_after_an_expected_error(records: Records) -> None:
+async def test_a_cursor_that_gets_its_batches_unasked_goes_on_after_an_expected_error(
+    records: Records,
+) -> None:
     records.real.source.insert_many([{"_id": number} for number in range(9)])
     records.real.c.insert_one({"_id": 3})
     records.connect(record_ms=2_000, socketTimeoutMS=1_000)
@@ -339,9 +376,13 @@ async def test_what_is_too_much_for_a_transaction_is_not_left_out(records: Recor
     @records.once()
     async def handle(key: str) -> None:
         with suppress(PyMongoError):  # what is there already is fine
-            await done(records.db.c.insert_many([{"_id": number} for number in range(9)], ordered=False))
+            await done(
+                records.db.c.insert_many([{"_id": number} for number in range(9)], ordered=False)
+            )
 
-    too_large = fail_command(records.real.client, app_name=records.app.name, commands=["insert"], times=1, errorCode=388)
+    too_large = fail_command(
+        records.real.client, app_name=records.app.name, commands=["insert"], times=1, errorCode=388
+    )
     with too_large, pytest.raises(OperationFailure) as caught:
         await done(handle("k"))
     assert "do less in one call" in caught.value.__notes__[0]
@@ -350,7 +391,9 @@ async def test_what_is_too_much_for_a_transaction_is_not_left_out(records: Recor
 
 @pytest.mark.parametrize("api", ["sync"], indirect=True)
 async def test_what_the_driver_reads_by_itself_is_no_part_of_a_record(records: Records) -> None:
-    class ReadsKeys(CommandListener):  # as the driver does for encrypted fields, with a client of its own
+    class ReadsKeys(
+        CommandListener
+    ):  # as the driver does for encrypted fields, with a client of its own
         def started(self, event: Any) -> None:
             if event.command_name == "find":
                 keys.append(records.real.keys.find_one())
@@ -360,6 +403,10 @@ async def test_what_the_driver_reads_by_itself_is_no_part_of_a_record(records: R
         def failed(self, event: Any) -> None: ...
 
     keys: list[Any] = []
-    with MongoClient[dict[str, Any]](records.proxy.uri(records.real.name), event_listeners=[ReadsKeys()]) as records.app.client:
-        records.app.once(key="key")(lambda key: records.app.client[records.real.name].c.find_one({"_id": key}))("k")
+    with MongoClient[dict[str, Any]](
+        records.proxy.uri(records.real.name), event_listeners=[ReadsKeys()]
+    ) as records.app.client:
+        records.app.once(key="key")(
+            lambda key: records.app.client[records.real.name].c.find_one({"_id": key})
+        )("k")
     assert len(keys) == 3  # the record's entry twice, and its own

@@ -75,7 +75,9 @@ async def test_a_write_given_up_on_its_way_is_there_once_or_not_at_all(
 
 
 @pytest.mark.parametrize("api", ["async"], indirect=True)
-async def test_what_a_cancelled_record_has_at_work_on_the_server_ends_with_it(records: Records) -> None:
+async def test_what_a_cancelled_record_has_at_work_on_the_server_ends_with_it(
+    records: Records,
+) -> None:
     records.real.c.insert_one({"_id": 1})
 
     @records.once()
@@ -104,7 +106,9 @@ async def test_tasks_that_a_handler_leaves_behind_are_waited_for(records: Record
 
 
 @for_asyncio
-async def test_a_writer_in_the_background_outlives_the_record_that_started_it(records: Records) -> None:
+async def test_a_writer_in_the_background_outlives_the_record_that_started_it(
+    records: Records,
+) -> None:
     queue: asyncio.Queue[int] = asyncio.Queue()
     writers: list[asyncio.Task[None]] = []
 
@@ -166,7 +170,9 @@ async def test_many_writes_at_once_are_one_transaction(records: Records) -> None
 
 
 @for_asyncio
-async def test_a_call_that_is_cancelled_anywhere_and_repeated_takes_effect_once(records: Records) -> None:
+async def test_a_call_that_is_cancelled_anywhere_and_repeated_takes_effect_once(
+    records: Records,
+) -> None:
     @records.once()
     async def handle(key: int) -> None:
         await records.insert(f"{key}/1")
@@ -199,7 +205,9 @@ async def test_threads_take_part_if_they_get_the_context(records: Records) -> No
 
 @for_threads
 @pytest.mark.filterwarnings("ignore:MongoClient opened before fork")
-async def test_a_child_process_is_outside_the_record_in_which_it_was_forked(records: Records) -> None:
+async def test_a_child_process_is_outside_the_record_in_which_it_was_forked(
+    records: Records,
+) -> None:
     @records.app.once(key="key")
     def handle(key: str) -> None:
         records.db.c.insert_one({"_id": "parent"})
@@ -222,7 +230,9 @@ class SoftTimeLimitExceeded(Exception):  # noqa: N818 - Celery's name
 
 
 @for_threads
-async def test_a_soft_time_limit_that_strikes_in_any_statement_adds_nothing_to_what_it_cut(records: Records) -> None:
+async def test_a_soft_time_limit_that_strikes_in_any_statement_adds_nothing_to_what_it_cut(
+    records: Records,
+) -> None:
     def strike(*_: object) -> None:
         raise SoftTimeLimitExceeded
 
@@ -237,7 +247,12 @@ async def test_a_soft_time_limit_that_strikes_in_any_statement_adds_nothing_to_w
     handle("first")
     before = signal.signal(signal.SIGALRM, strike)
     for cut in range(5):  # the look, two inserts, the entry, the commit
-        records.proxy.arm(mode="delay_reply", skip=cut, delay=0.1, on_hit=lambda: os.kill(os.getpid(), signal.SIGALRM))
+        records.proxy.arm(
+            mode="delay_reply",
+            skip=cut,
+            delay=0.1,
+            on_hit=lambda: os.kill(os.getpid(), signal.SIGALRM),
+        )
         with suppress(SoftTimeLimitExceeded):
             handle(cut)
         handle(cut)
@@ -246,7 +261,9 @@ async def test_a_soft_time_limit_that_strikes_in_any_statement_adds_nothing_to_w
 
 
 @for_threads
-async def test_what_a_signal_handler_writes_while_a_statement_waits_is_no_part_of_the_record(records: Records) -> None:
+async def test_what_a_signal_handler_writes_while_a_statement_waits_is_no_part_of_the_record(
+    records: Records,
+) -> None:
     @records.once()
     async def handle(key: str) -> None:
         for number in range(3):
@@ -263,7 +280,9 @@ async def test_what_a_signal_handler_writes_while_a_statement_waits_is_no_part_o
 
 
 @for_asyncio
-async def test_a_call_that_anyio_cancels_at_each_await_ends_and_frees_its_locks(records: Records) -> None:
+async def test_a_call_that_anyio_cancels_at_each_await_ends_and_frees_its_locks(
+    records: Records,
+) -> None:
     @records.once()
     async def handle(key: str, seconds: float) -> None:
         await records.insert(key)

@@ -14,7 +14,28 @@ from tests.support import fail_command
 from tests.support.driving import done
 from tests.support.recording import Records
 
-NOT_NOW = [24, 50, 91, 112, 117, 189, 251, 365, 433, 449, 450, 462, 509, 10107, 11600, 11601, 11602, 13435, 13436, 50911]
+NOT_NOW = [
+    24,
+    50,
+    91,
+    112,
+    117,
+    189,
+    251,
+    365,
+    433,
+    449,
+    450,
+    462,
+    509,
+    10107,
+    11600,
+    11601,
+    11602,
+    13435,
+    13436,
+    50911,
+]
 
 
 class OwnError(Exception):
@@ -23,7 +44,9 @@ class OwnError(Exception):
 
 TROUBLES: dict[str, Callable[[Records], Any]] = {
     "nothing": lambda records: records.pause(0),
-    "not now": lambda records: records.db.c.update_one({"now": False}, {"$set": {"x": 1}}),  # its reply is lost
+    "not now": lambda records: records.db.c.update_one(
+        {"now": False}, {"$set": {"x": 1}}
+    ),  # its reply is lost
     "a duplicate": lambda records: records.db.c.insert_one({"_id": "taken"}),
     "an error": lambda records: records.db.c.update_one({}, {"$wrong": 1}),
     "a refusal": lambda records: records.client.admin.command("ping"),
@@ -47,7 +70,11 @@ ENDS: list[tuple[str, type[Exception] | None, int, type[Exception] | None]] = [
 @pytest.mark.usefixtures("handlers_run_again")
 @pytest.mark.parametrize(("trouble", "raised", "runs", "leaves"), ENDS)
 async def test_how_a_record_ends(
-    records: Records, trouble: str, raised: type[Exception] | None, runs: int, leaves: type[Exception] | None
+    records: Records,
+    trouble: str,
+    raised: type[Exception] | None,
+    runs: int,
+    leaves: type[Exception] | None,
 ) -> None:
     records.real.c.insert_one({"_id": "taken"})
 
@@ -86,12 +113,20 @@ async def test_what_passes_is_no_failure(records: Records, code: int) -> None:
         await done(records.db.c.update_one({"_id": 2}, {"$inc": {"n": 1}}, upsert=True))
 
     for key in ("first", "second"):  # the statement that fails
-        with fail_command(records.real.client, app_name=records.app.name, commands=["update"], times=1, errorCode=code):
+        with fail_command(
+            records.real.client,
+            app_name=records.app.name,
+            commands=["update"],
+            times=1,
+            errorCode=code,
+        ):
             await done(handle(key))
     assert records.found("n") == [2, None]
 
 
-async def test_a_code_of_refused_logins_does_not_pass_where_a_statement_gets_it(records: Records) -> None:
+async def test_a_code_of_refused_logins_does_not_pass_where_a_statement_gets_it(
+    records: Records,
+) -> None:
     records.connect(record_ms=1_000)
 
     @records.once()
@@ -99,7 +134,9 @@ async def test_a_code_of_refused_logins_does_not_pass_where_a_statement_gets_it(
         await records.insert(key)
 
     await done(handle("first"))
-    with fail_command(records.real.client, app_name=records.app.name, commands=["insert"], errorCode=8000):  # Atlas: over quota
+    with fail_command(
+        records.real.client, app_name=records.app.name, commands=["insert"], errorCode=8000
+    ):  # Atlas: over quota
         records.log.clear()
         with pytest.raises(OperationFailure):
             await done(handle("k"))
@@ -124,7 +161,9 @@ async def test_what_retry_on_names_runs_again_while_there_is_time(records: Recor
 
 
 @pytest.mark.usefixtures("handlers_run_again")
-async def test_a_failure_is_dealt_with_in_place_of_the_handler_and_remembered(records: Records) -> None:
+async def test_a_failure_is_dealt_with_in_place_of_the_handler_and_remembered(
+    records: Records,
+) -> None:
     failures: list[Failure] = []
 
     async def keep(failure: Failure) -> str | None:
@@ -148,11 +187,17 @@ async def test_a_failure_is_dealt_with_in_place_of_the_handler_and_remembered(re
     assert records.found(collection="failed") == [1, 2, 3]
     assert [failure.key for failure in failures] == ["7", "7", "8"]
     failure = failures[0]
-    assert (failure.handler, set(failure.arguments), failure.attempts) == ("orders", {"key", "lines"}, 1)
+    assert (failure.handler, set(failure.arguments), failure.attempts) == (
+        "orders",
+        {"key", "lines"},
+        1,
+    )
     assert repr(failure.exception) == "OwnError('no such article')"
 
 
-async def test_a_failure_handler_that_fails_lets_its_error_leave_and_nothing_is_remembered(records: Records) -> None:
+async def test_a_failure_handler_that_fails_lets_its_error_leave_and_nothing_is_remembered(
+    records: Records,
+) -> None:
     async def keep(failure: Failure) -> None:
         await records.insert(1)
         raise LookupError(records.runs)

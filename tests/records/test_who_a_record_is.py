@@ -27,7 +27,13 @@ from tests.support.recording import Records
 
 for_threads = pytest.mark.parametrize("api", ["sync"], indirect=True)
 NUMBER = uuid.UUID(int=7)
-KEYS = [(7, "7", b"7"), (NUMBER, str(NUMBER)), (b"\xff", b"\xff"), (ObjectId("7" * 24), "7" * 24), ("a\0b", b"a\0b")]
+KEYS = [
+    (7, "7", b"7"),
+    (NUMBER, str(NUMBER)),
+    (b"\xff", b"\xff"),
+    (ObjectId("7" * 24), "7" * 24),
+    ("a\0b", b"a\0b"),
+]
 
 
 @pytest.mark.parametrize("keys", KEYS, ids=repr)
@@ -70,7 +76,9 @@ async def test_a_key_with_other_arguments_is_refused(
     assert records.runs == 1
 
 
-async def test_the_entry_of_another_function_is_refused(records: Records, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_entry_of_another_function_is_refused(
+    records: Records, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """As where two services have an app's name and a function's name in common, unless it says that it was moved."""
 
     def handler(**options: Any) -> Callable[[str], Any]:
@@ -83,7 +91,9 @@ async def test_the_entry_of_another_function_is_refused(records: Records, monkey
         return handle
 
     await done(handler()("k"))
-    entries = records.real.get_collection("saferetry_records", write_concern=WriteConcern("majority"))
+    entries = records.real.get_collection(
+        "saferetry_records", write_concern=WriteConcern("majority")
+    )
     entries.update_one({}, {"$set": {"function": "invoices.handle"}})
     with pytest.raises(KeyReusedError, match=r"invoices\.handle .* name='handle'"):
         await done(handler()("k"))
@@ -102,7 +112,9 @@ async def test_same_names_what_must_be_equal_where_others_change(records: Record
         await done(handle("k", 2, object()))
 
 
-async def test_a_record_delivered_again_adds_nothing_whatever_is_new_in_its_documents(records: Records) -> None:
+async def test_a_record_delivered_again_adds_nothing_whatever_is_new_in_its_documents(
+    records: Records,
+) -> None:
     @records.once()
     async def handle(key: str) -> str:
         for _ in range(2):  # two equal writes are two writes
@@ -118,7 +130,11 @@ async def test_a_record_delivered_again_adds_nothing_whatever_is_new_in_its_docu
         assert await done(handle("k")) == "run 1"
     assert records.runs == 1
     assert list(records.real.c.find()) == first
-    assert [sorted(document) for document in first] == [["_id", "order"], ["_id", "order"], ["_id", "at", "id"]]
+    assert [sorted(document) for document in first] == [
+        ["_id", "order"],
+        ["_id", "order"],
+        ["_id", "at", "id"],
+    ]
     assert records.found("orders", "lists") == [[7]]
 
 
@@ -147,8 +163,12 @@ class Methods:
         return lambda: value
 
 
-@pytest.mark.parametrize("message", [Attributes, Methods, lambda *parts: SimpleNamespace(raw_message=Methods(*parts))])
-async def test_a_kafka_message_is_its_own_key_unless_its_topic_begins_anew(records: Records, message: Any) -> None:
+@pytest.mark.parametrize(
+    "message", [Attributes, Methods, lambda *parts: SimpleNamespace(raw_message=Methods(*parts))]
+)
+async def test_a_kafka_message_is_its_own_key_unless_its_topic_begins_anew(
+    records: Records, message: Any
+) -> None:
     @records.once(None)
     async def handle(message: object) -> None:
         await done(records.db.c.insert_one({}))
@@ -232,18 +252,26 @@ def by_subclasses_in_two_modules(records: Records) -> list[Callable[[int], objec
         def pay(self, key: int) -> None:
             records.db.a.insert_one({"_id": key})
 
-    return [type("Payment", (Payment,), {"__module__": module})().pay for module in ("stripe", "shop.stripe")]
+    return [
+        type("Payment", (Payment,), {"__module__": module})().pay
+        for module in ("stripe", "shop.stripe")
+    ]
 
 
 def by_a_factory_for_classes(records: Records) -> list[Callable[[int], object]]:
     def make(model: type) -> Callable[[int], object]:
-        return records.app.once(key="key")(lambda key: records.db[model.__name__].insert_one({"_id": key}))
+        return records.app.once(key="key")(
+            lambda key: records.db[model.__name__].insert_one({"_id": key})
+        )
 
     return [make(str), make(int)]
 
 
 @for_threads
-@pytest.mark.parametrize("make", [by_a_factory, by_a_factory_for_classes, by_lambdas, by_objects, by_subclasses_in_two_modules])
+@pytest.mark.parametrize(
+    "make",
+    [by_a_factory, by_a_factory_for_classes, by_lambdas, by_objects, by_subclasses_in_two_modules],
+)
 async def test_two_pieces_of_work_under_one_name_are_never_taken_for_one(
     records: Records, make: Callable[[Records], list[Callable[[int], object]]]
 ) -> None:
@@ -258,7 +286,9 @@ def in_a_file_that_is_started_and_imported(records: Records) -> Iterator[Callabl
 
     functions = []
     for module in ("__main__", "shop"):
-        function = FunctionType(pay.__code__, {"__name__": module, "__file__": "/srv/shop.py"}, closure=pay.__closure__)
+        function = FunctionType(
+            pay.__code__, {"__name__": module, "__file__": "/srv/shop.py"}, closure=pay.__closure__
+        )
         functions.append(records.app.once(key="key")(function))
     yield from functions
 
@@ -270,7 +300,9 @@ def in_a_task_that_gets_its_own_object(records: Records) -> Iterator[Callable[[i
     yield type("<lambda>", (), {"run": function})().run  # as Celery does it
 
 
-def by_an_object_that_finds_its_database_later(records: Records) -> Iterator[Callable[[int], object]]:
+def by_an_object_that_finds_its_database_later(
+    records: Records,
+) -> Iterator[Callable[[int], object]]:
     class Payments:
         @cached_property
         def db(self) -> Any:
@@ -348,7 +380,10 @@ def at_module_level(key: str, amount: int = 0) -> None:
 
 def test_a_decorated_function_still_is_one() -> None:
     assert pickle.loads(pickle.dumps(at_module_level)) is at_module_level  # noqa: S301 - our own
-    assert (at_module_level.__name__, at_module_level.__doc__) == ("at_module_level", "Say what it does.")
+    assert (at_module_level.__name__, at_module_level.__doc__) == (
+        "at_module_level",
+        "Say what it does.",
+    )
     assert list(inspect.signature(at_module_level).parameters) == ["key", "amount"]
     assert inspect.isfunction(at_module_level)
 
@@ -362,28 +397,82 @@ def generator(key: str) -> Any:
 URI = "mongodb://127.0.0.1:1/shop"
 MISTAKES: dict[str, tuple[Callable[[Any], Any], str]] = {
     "no name": (lambda app: App(""), "service's name"),
-    "PyMongo's client": (lambda app: App("a", PlainClient(URI, connect=False)), "from saferetry import MongoClient"),
+    "PyMongo's client": (
+        lambda app: App("a", PlainClient(URI, connect=False)),
+        "from saferetry import MongoClient",
+    ),
     "no database": (lambda app: App("a", MongoClient("127.0.0.1", connect=False)), "database="),
-    "unknown key": (lambda app: app.once(key="order")(plain_function), r"'order', which is no parameter of it \(key\)"),
-    "unknown same": (lambda app: app.once(key="key", same=("order",))(plain_function), "same names 'order'"),
+    "unknown key": (
+        lambda app: app.once(key="order")(plain_function),
+        r"'order', which is no parameter of it \(key\)",
+    ),
+    "unknown same": (
+        lambda app: app.once(key="key", same=("order",))(plain_function),
+        "same names 'order'",
+    ),
     "generator": (lambda app: app.once(key="key")(generator), "Return a list"),
-    "no function": (lambda app: app.once(key="key")(staticmethod(plain_function)), "below other decorators"),
-    "retry_on": (lambda app: app.once(key="key", retry_on=ValueError())(plain_function), "types of exceptions"),
-    "on_failure": (lambda app: app.once(key="key", on_failure=coroutine_function)(plain_function), "both"),
-    "coroutine function": (lambda app: app.once(key="key")(coroutine_function), "needs an AsyncMongoClient"),
+    "no function": (
+        lambda app: app.once(key="key")(staticmethod(plain_function)),
+        "below other decorators",
+    ),
+    "retry_on": (
+        lambda app: app.once(key="key", retry_on=ValueError())(plain_function),
+        "types of exceptions",
+    ),
+    "on_failure": (
+        lambda app: app.once(key="key", on_failure=coroutine_function)(plain_function),
+        "both",
+    ),
+    "coroutine function": (
+        lambda app: app.once(key="key")(coroutine_function),
+        "needs an AsyncMongoClient",
+    ),
     "no key": (lambda app: app.once()(plain_function)("k"), "has no key"),
-    "a fraction for a key": (lambda app: app.once(key="key")(plain_function)(1.5), "a key must be .* not float"),
+    "a fraction for a key": (
+        lambda app: app.once(key="key")(plain_function)(1.5),
+        "a key must be .* not float",
+    ),
     "no client": (lambda app: App("a").once(key="key")(plain_function)("k"), "set app.client"),
-    "an iterator": (lambda app: app.once(key="key")(plain_function)(iter("k")), "key is a str.*iterator.* pass a list"),
-    "an empty key": (lambda app: app.once(key="key")(plain_function)(b""), "a key must be .* not empty"),
-    "a key for all": (lambda app: app.once(key=lambda: "k")(plain_function), "must take an argument"),
-    "a name that is no tuple": (lambda app: app.once(key="key", same="key")(plain_function), "same takes names"),
-    "a topic without parentheses": (lambda app: app.topic(plain_function), r'write @app\.topic\("orders"\)'),
-    "no message together": (lambda app: app.topic("orders", together=0), "together is a whole number from 1, not 0"),
-    "dead letters for themselves": (lambda app: app.topic("orders", dead_letters="orders"), "another topic, not 'orders'"),
-    "no worker": (lambda app: app.run("kafka:9092", workers=0), "workers is a whole number from 1, not 0"),
-    "a dict of settings": (lambda app: MongoClient(URI, saferetry={"retry_ms": 5}), r"Settings\(retry_ms="),
-    "a lock": (lambda app: app.once(key=lambda key: "k")(plain_function)(threading.Lock()), "'key' is a lock"),
+    "an iterator": (
+        lambda app: app.once(key="key")(plain_function)(iter("k")),
+        "key is a str.*iterator.* pass a list",
+    ),
+    "an empty key": (
+        lambda app: app.once(key="key")(plain_function)(b""),
+        "a key must be .* not empty",
+    ),
+    "a key for all": (
+        lambda app: app.once(key=lambda: "k")(plain_function),
+        "must take an argument",
+    ),
+    "a name that is no tuple": (
+        lambda app: app.once(key="key", same="key")(plain_function),
+        "same takes names",
+    ),
+    "a topic without parentheses": (
+        lambda app: app.topic(plain_function),
+        r'write @app\.topic\("orders"\)',
+    ),
+    "no message together": (
+        lambda app: app.topic("orders", together=0),
+        "together is a whole number from 1, not 0",
+    ),
+    "dead letters for themselves": (
+        lambda app: app.topic("orders", dead_letters="orders"),
+        "another topic, not 'orders'",
+    ),
+    "no worker": (
+        lambda app: app.run("kafka:9092", workers=0),
+        "workers is a whole number from 1, not 0",
+    ),
+    "a dict of settings": (
+        lambda app: MongoClient(URI, saferetry={"retry_ms": 5}),
+        r"Settings\(retry_ms=",
+    ),
+    "a lock": (
+        lambda app: app.once(key=lambda key: "k")(plain_function)(threading.Lock()),
+        "'key' is a lock",
+    ),
 }
 
 
@@ -394,8 +483,14 @@ def test_a_mistake_is_named_with_what_to_change(make: Callable[[Any], Any], mess
         make(App(random_name("app"), client))
 
 
-@pytest.mark.parametrize(("result", "message"), [(threading.Lock(), "returned a lock"), ("x" * 2**24, "too large")], ids=type)
-async def test_a_result_that_cannot_be_stored_is_an_error_at_once(records: Records, result: object, message: str) -> None:
+@pytest.mark.parametrize(
+    ("result", "message"),
+    [(threading.Lock(), "returned a lock"), ("x" * 2**24, "too large")],
+    ids=type,
+)
+async def test_a_result_that_cannot_be_stored_is_an_error_at_once(
+    records: Records, result: object, message: str
+) -> None:
     @records.once()
     async def handle(key: str) -> object:
         await records.insert(1)
@@ -407,17 +502,27 @@ async def test_a_result_that_cannot_be_stored_is_an_error_at_once(records: Recor
     assert records.runs == 1
 
 
-async def test_a_result_comes_back_as_mongodb_gives_it_from_the_first_call_on(records: Records) -> None:
+async def test_a_result_comes_back_as_mongodb_gives_it_from_the_first_call_on(
+    records: Records,
+) -> None:
     @records.once()
     async def handle(key: str) -> object:
         inserted = await done(records.db.c.insert_one({}))
-        return (1, {"key": NUMBER}) if key == "k" else inserted  # what PyMongo returns from a write is nobody's result
+        return (
+            (1, {"key": NUMBER}) if key == "k" else inserted
+        )  # what PyMongo returns from a write is nobody's result
 
     assert await done(handle("k")) == await done(handle("k")) == [1, {"key": NUMBER}]
-    assert await done(handle("the driver's result")) is await done(handle("the driver's result")) is None
+    assert (
+        await done(handle("the driver's result"))
+        is await done(handle("the driver's result"))
+        is None
+    )
 
 
-async def test_a_standalone_server_is_refused_with_what_to_do(records: Records, standalone: Mongod) -> None:
+async def test_a_standalone_server_is_refused_with_what_to_do(
+    records: Records, standalone: Mongod
+) -> None:
     records.app.client = records.api.client(standalone.uri.replace("/?", "/shop?"))
 
     @records.once()
@@ -427,7 +532,9 @@ async def test_a_standalone_server_is_refused_with_what_to_do(records: Records, 
         await done(handle("k"))
 
 
-async def test_the_function_of_a_key_gets_the_parameters_that_it_names_or_the_first_one(records: Records) -> None:
+async def test_the_function_of_a_key_gets_the_parameters_that_it_names_or_the_first_one(
+    records: Records,
+) -> None:
     def recorded(key: Callable[..., Any], name: str = "") -> Callable[..., Any]:
         @records.once(key, name=name)
         async def handle(user: str, order: int = 7) -> None:
@@ -435,12 +542,22 @@ async def test_the_function_of_a_key_gets_the_parameters_that_it_names_or_the_fi
 
         return handle
 
-    keys: list[Callable[..., Any]] = [lambda order, user: f"{order} of {user}", lambda user: user, lambda u: u, str]
+    keys: list[Callable[..., Any]] = [
+        lambda order, user: f"{order} of {user}",
+        lambda user: user,
+        lambda u: u,
+        str,
+    ]
     for number, key in enumerate(keys):
         handle = recorded(key, f"handle {number}")
         await done(handle("ann"))
         await done(handle(user="ann", order=7))
-    assert [entry["key"] for entry in records.found(collection="saferetry_records")] == ["7 of ann", "ann", "ann", "ann"]
+    assert [entry["key"] for entry in records.found(collection="saferetry_records")] == [
+        "7 of ann",
+        "ann",
+        "ann",
+        "ann",
+    ]
     with pytest.raises(ConfigurationError, match=r"'o', which is no parameter \(user, order\)"):
         recorded(lambda o, user: f"{o} of {user}")
 

@@ -7,12 +7,12 @@ import uuid
 from collections.abc import Callable
 from typing import TypeVar
 
-from saferetry.lab.commands import CommandLog
-from saferetry.lab.failpoints import fail_command, failpoint, hold_inserts, hold_updates
-from saferetry.lab.mongod import Mongod
-from saferetry.lab.operations import Operation, running, wait_until_idle
-from saferetry.lab.process import LabError
-from saferetry.lab.proxy import Mode, Proxy, Strike
+from saferetry._demo.mongod import Mongod
+from saferetry._demo.operations import Operation, running, wait_until_idle
+from saferetry._demo.process import LabError
+from saferetry._demo.proxy import Mode, Proxy, Strike
+from tests.support.commands import CommandLog
+from tests.support.failpoints import fail_command, failpoint, hold_inserts, hold_updates
 
 __all__ = [
     "CommandLog",

@@ -17,7 +17,7 @@ import pytest
 from pymongo import common
 
 import saferetry
-from saferetry.lab.commands import CommandLog
+from tests.support.commands import CommandLog
 
 OPTIONS: dict[str, Any] = {
     "heartbeatFrequencyMS": 500,  # with polling, a server that said "not primary" is looked at again at once
@@ -41,11 +41,18 @@ class Api:
 
     def client(self, uri: str, log: CommandLog | None = None, **options: Any) -> Any:
         """Return a client of saferetry."""
-        return self._made(saferetry.AsyncMongoClient if self.is_async else saferetry.MongoClient, uri, log, options)
+        return self._made(
+            saferetry.AsyncMongoClient if self.is_async else saferetry.MongoClient,
+            uri,
+            log,
+            options,
+        )
 
     def plain_client(self, uri: str, log: CommandLog | None = None, **options: Any) -> Any:
         """Return a client of PyMongo with the same options."""
-        return self._made(pymongo.AsyncMongoClient if self.is_async else pymongo.MongoClient, uri, log, options)
+        return self._made(
+            pymongo.AsyncMongoClient if self.is_async else pymongo.MongoClient, uri, log, options
+        )
 
     def function(self, work: Work) -> Callable[..., Any]:
         """Return a handler for this half: the coroutine function itself, or a plain function that does the same."""
@@ -74,7 +81,9 @@ class Api:
         for client in self._clients:
             await done(client.close())
 
-    def _made(self, kind: Callable[..., Any], uri: str, log: CommandLog | None, options: dict[str, Any]) -> Any:
+    def _made(
+        self, kind: Callable[..., Any], uri: str, log: CommandLog | None, options: dict[str, Any]
+    ) -> Any:
         own = {name: value for name, value in OPTIONS.items() if name not in uri}
         client = kind(uri, event_listeners=[log] if log else [], **{**own, **options})
         self._clients.append(client)

@@ -26,7 +26,9 @@ class Records:
         runs: how often handlers made by `once` ran.
     """
 
-    def __init__(self, api: Api, proxy: Proxy, admin: RawClient, database: str, **login: str) -> None:
+    def __init__(
+        self, api: Api, proxy: Proxy, admin: RawClient, database: str, **login: str
+    ) -> None:
         """Connect; `login` goes to each client of the app."""
         self.api, self.proxy, self.real, self._login = api, proxy, admin[database], login
         self.app = App(random_name("app"))
@@ -37,7 +39,9 @@ class Records:
     def connect(self, *, record_ms: int = 30_000, **options: Any) -> None:
         """Give the app a new client, as a new process would; options go into the URI."""
         uri = self.proxy.uri(self.real.name, appName=self.app.name, **options)
-        self.client = self.api.client(uri, self.log, saferetry=Settings(record_ms=record_ms), **self._login)
+        self.client = self.api.client(
+            uri, self.log, saferetry=Settings(record_ms=record_ms), **self._login
+        )
         self.db = self.client[self.real.name]
         self.app.client = self.client
 

@@ -6,9 +6,9 @@ from tempfile import TemporaryDirectory
 
 from pymongo import MongoClient
 
-from saferetry.lab.binaries import DEFAULT_SERIES, find_mongod, library_environment, pinned_mongod
-from saferetry.lab.mongod import Mongod
-from saferetry.lab.process import Process, free_port
+from saferetry._demo.binaries import DEFAULT_SERIES, find_mongod, library_environment, pinned_mongod
+from saferetry._demo.mongod import Mongod
+from saferetry._demo.process import Process, free_port
 
 
 @contextmanager
@@ -35,7 +35,16 @@ def sharded_cluster():
 @contextmanager
 def _mongos(binary, config):
     port = free_port()
-    command = [str(binary), "--configdb", config, "--bind_ip", "127.0.0.1", "--port", str(port), "--nounixsocket"]
+    command = [
+        str(binary),
+        "--configdb",
+        config,
+        "--bind_ip",
+        "127.0.0.1",
+        "--port",
+        str(port),
+        "--nounixsocket",
+    ]
     with TemporaryDirectory(prefix="saferetry-mongos-") as folder:
         process = Process(command, Path(folder) / "log", library_environment(binary))
         process.start()

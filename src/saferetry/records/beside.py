@@ -23,7 +23,9 @@ TOO_LATE = (
 def refuse_commands(arguments: Mapping[str, Any], transaction: Any) -> None:
     """Refuse a call that a transaction cannot take back."""
     if arguments.get("is_run_command"):
-        raise transaction.refuse("db.command", "use the collection's methods, or call it before or after the record")
+        raise transaction.refuse(
+            "db.command", "use the collection's methods, or call it before or after the record"
+        )
     if arguments.get("is_aggregate_write"):
         raise transaction.refuse("$out and $merge", "aggregate before or after the record")
 
@@ -38,7 +40,9 @@ def make_beside(call: Callable[..., Any], transaction: Any) -> Steps[Any]:
         raise
 
 
-def make_afterwards(client: Any, arguments: Mapping[str, Any], end: Callable[[], str]) -> Steps[Any]:
+def make_afterwards(
+    client: Any, arguments: Mapping[str, Any], end: Callable[[], str]
+) -> Steps[Any]:
     """Make a call that began during the commit, by a task that nobody waits for, like one that begins after it."""
     while end() == "being committed":
         yield Pause(0.001)

@@ -30,9 +30,13 @@ from saferetry.errors import ConfigurationError, KeyReusedError
 from saferetry.settings import Settings
 
 COLLECTION = "saferetry_records"
-AS_THEY_ARE = frozenset({str, int, float, bool, bytes, type(None)})  # most values, for which all else would take long
+AS_THEY_ARE = frozenset(
+    {str, int, float, bool, bytes, type(None)}
+)  # most values, for which all else would take long
 STARTED = "*."  # before the name of a file that was started: nobody knows its package
-_CODEC: CodecOptions[dict[str, Any]] = CodecOptions(uuid_representation=UuidRepresentation.STANDARD, tz_aware=False)
+_CODEC: CodecOptions[dict[str, Any]] = CodecOptions(
+    uuid_representation=UuidRepresentation.STANDARD, tz_aware=False
+)
 
 
 class AlreadyDoneError(Exception):
@@ -110,7 +114,9 @@ class Entries:
             )
         self._is_ready = True
 
-    def find(self, record: Record, session: Any = None, *, local: bool = False) -> Steps[Mapping[str, Any] | None]:
+    def find(
+        self, record: Record, session: Any = None, *, local: bool = False
+    ) -> Steps[Mapping[str, Any] | None]:
         """Return a record's entry.
 
         Args:
@@ -121,11 +127,17 @@ class Entries:
         Raises:
             KeyReusedError: the entry is of other work.
         """
-        collection = self._collection.with_options(read_concern=ReadConcern("local")) if local else self._collection
+        collection = (
+            self._collection.with_options(read_concern=ReadConcern("local"))
+            if local
+            else self._collection
+        )
         entry = yield lambda: collection.find_one({"_id": record.id}, session=session)
         if entry is None:
             return None
-        work = as_stored(record.work, record.handler, self._collection.database.client)  # its decoders have read the entry, too
+        work = as_stored(
+            record.work, record.handler, self._collection.database.client
+        )  # its decoders have read the entry, too
         known, asked = entry.get("function"), work["function"]
         if known and asked and not _is_same(known, asked):
             raise KeyReusedError(
@@ -133,7 +145,9 @@ class Entries:
                 "each a name of its own with name=..., or put what tells them apart into the key. If it was only moved, say so "
                 f"with name={record.handler!r}"
             )
-        if entry.get("arguments", work["arguments"]) != work["arguments"]:  # none: it was made by hand
+        if (
+            entry.get("arguments", work["arguments"]) != work["arguments"]
+        ):  # none: it was made by hand
             raise KeyReusedError(
                 f"{record.handler}: this key was used before, with other arguments, or the function's parameters, defaults or "
                 "key have changed since. A key names one piece of work: put into it what tells the two apart, or name the "
@@ -141,7 +155,9 @@ class Entries:
             )
         before, now = set(entry.get("databases", ())), set(record.databases)
         if not (before <= now or now <= before):
-            raise KeyReusedError(f"{record.handler}: an object with another database has used this key. Put the tenant into it")
+            raise KeyReusedError(
+                f"{record.handler}: an object with another database has used this key. Put the tenant into it"
+            )
         return {"result": None, **entry}
 
     def enter(self, record: Record, result: Any, session: Any) -> Steps[None]:
@@ -150,7 +166,11 @@ class Entries:
         Raises:
             AlreadyDoneError: there is one.
         """
-        now = dt.datetime.fromtimestamp(session.operation_time.time, dt.UTC) if session.operation_time else None
+        now = (
+            dt.datetime.fromtimestamp(session.operation_time.time, dt.UTC)
+            if session.operation_time
+            else None
+        )
         expires = (now or dt.datetime.now(dt.UTC)) + self._keep
         entry = {"_id": record.id, **record.work, "result": result, "expires": expires}
         try:
@@ -162,13 +182,19 @@ class Entries:
 def _is_same(place: str, other: str) -> bool:
     """Tell whether two places in the code are one."""
     pairs = ((place, other), (other, place))
-    return place == other or any(one.startswith(STARTED) and f"*.{two}".endswith(one[1:]) for one, two in pairs)
+    return place == other or any(
+        one.startswith(STARTED) and f"*.{two}".endswith(one[1:]) for one, two in pairs
+    )
 
 
 def codec_of(client: Any) -> CodecOptions[Any]:
     """Return how a client stores and returns values; UUIDs in any case."""
     options = client.codec_options
-    return options if options.uuid_representation else options.with_options(uuid_representation=UuidRepresentation.STANDARD)  # type: ignore[no-any-return]
+    return (
+        options
+        if options.uuid_representation
+        else options.with_options(uuid_representation=UuidRepresentation.STANDARD)
+    )  # type: ignore[no-any-return]
 
 
 def fingerprint(arguments: Mapping[str, Any]) -> bytes:
@@ -200,7 +226,9 @@ def as_stored(result: Any, handler: str, client: Any) -> Any:
         return None
     codec = codec_of(client)
     try:
-        return bson.decode(bson.encode({"result": result}, codec_options=codec), codec_options=codec)["result"]
+        return bson.decode(
+            bson.encode({"result": result}, codec_options=codec), codec_options=codec
+        )["result"]
     except (BSONError, OverflowError, ValueError, RecursionError) as exc:
         raise ConfigurationError(
             f"{handler} returned a {_kind(result, exc)}, which MongoDB cannot store for repeated calls: return plain values. "
@@ -220,14 +248,25 @@ def _plain(value: Any) -> Any:
         return value
     if type(value) is dict or isinstance(value, Mapping):
         is_added = isinstance(value.get("_id"), ObjectId)  # PyMongo puts one into what is inserted
-        return {str(key): _plain(value[key]) for key in sorted(value, key=str) if key != "_id" or not is_added}
+        return {
+            str(key): _plain(value[key])
+            for key in sorted(value, key=str)
+            if key != "_id" or not is_added
+        }
     if isinstance(value, list | tuple):
         return [_plain(each) for each in value]
     if isinstance(value, Enum):
         return _plain(value.value)
-    if isinstance(value, Decimal) or (isinstance(value, dt.date) and not isinstance(value, dt.datetime)):
+    if isinstance(value, Decimal) or (
+        isinstance(value, dt.date) and not isinstance(value, dt.datetime)
+    ):
         return f"{type(value).__name__} {value}"
-    if isinstance(value, int | float) and not isinstance(value, bool) and value % 1 == 0 and abs(value) < 2**63:
+    if (
+        isinstance(value, int | float)
+        and not isinstance(value, bool)
+        and value % 1 == 0
+        and abs(value) < 2**63
+    ):
         return int(value)
     place = place_of(value)
     return value if place is None else place

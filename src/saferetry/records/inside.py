@@ -41,14 +41,18 @@ def inside(work: Any, session: Any, entries: Any) -> Steps[Any]:
         if not transaction.inner - running.get():
             break
         if time.monotonic() > until:
-            raise TimeoutError(f"{work.record.handler} waits for another function inside the same one, which does not end")
+            raise TimeoutError(
+                f"{work.record.handler} waits for another function inside the same one, which does not end"
+            )
         yield Pause(jittered(attempt, 0.001, 0.05))
     transaction.inner.add(name)
     try:
         with part(transaction, name) as call:
             return (yield from _look_or_call(work, session, entries, call))
     except SafeRetryError as exc:
-        transaction.lose(Trouble.ERROR, exc)  # it was refused, whatever the one around it makes of that
+        transaction.lose(
+            Trouble.ERROR, exc
+        )  # it was refused, whatever the one around it makes of that
         raise
     finally:
         transaction.inner.discard(name)
@@ -68,7 +72,10 @@ def _look_or_call(work: Any, session: Any, entries: Any, call: object) -> Steps[
             work.restore()
             if transaction.trouble is not Trouble.NONE or not isinstance(exc, Exception):
                 raise
-            if isinstance(exc, work.retry_on) and time.monotonic() - began < transaction.patience.seconds:
+            if (
+                isinstance(exc, work.retry_on)
+                and time.monotonic() - began < transaction.patience.seconds
+            ):
                 yield Pause(jittered(attempt, 0.001, 0.5))
                 continue
             if (handle := work.failure_handler(exc, attempt)) is None:

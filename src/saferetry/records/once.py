@@ -22,7 +22,16 @@ from saferetry.records.inside import inside
 from saferetry.records.patience import Patience
 from saferetry.records.statements import running
 from saferetry.records.transaction import LeftError, Transaction
-from saferetry.records.troubles import CONFLICT, ENDS, OF_TRANSACTIONS, UNKNOWN, End, Trouble, code_of, is_passing
+from saferetry.records.troubles import (
+    CONFLICT,
+    ENDS,
+    OF_TRANSACTIONS,
+    UNKNOWN,
+    End,
+    Trouble,
+    code_of,
+    is_passing,
+)
 
 _FIRST_WAIT, _LONGEST_WAIT = 0.001, 0.5  # seconds, before jitter
 _LAST_LOOK = 20.0  # seconds for the answer without which nobody knows whether the record is done
@@ -52,9 +61,15 @@ def run(work: Any, client: Any, entries: Any) -> Steps[Any]:
     """Do a record's work once, and return its result, now or from its entry."""
     session = client._get_bound_session()
     if session is None:
-        return (yield from Executions(work, client, entries, Patience(client._saferetry.record_ms / 1000)).run())
+        return (
+            yield from Executions(
+                work, client, entries, Patience(client._saferetry.record_ms / 1000)
+            ).run()
+        )
     if _joining.record_of(session) is None:
-        raise RefusedInRecordError("a record was called inside a session that you have bound: call it outside")
+        raise RefusedInRecordError(
+            "a record was called inside a session that you have bound: call it outside"
+        )
     return (yield from inside(work, session, entries))
 
 
@@ -140,8 +155,13 @@ class Executions:
         """Run the handler once, in a transaction, and commit it if it may be; return the result or the error."""
         self._count += 1
         record, began = self._work.record, time.monotonic()
-        begin = getattr(type(self._client), "record_transaction", Transaction)  # a client in memory has its own
-        transaction, play_apart = begin(self._client, record.digest, self._patience), _driver.half_of(self._client).play_apart
+        begin = getattr(
+            type(self._client), "record_transaction", Transaction
+        )  # a client in memory has its own
+        transaction, play_apart = (
+            begin(self._client, record.digest, self._patience),
+            _driver.half_of(self._client).play_apart,
+        )
         transaction.after_waiting = partial(self._leave_if_done, transaction)
         try:
             ended = yield from self._handle(transaction)
@@ -173,7 +193,9 @@ class Executions:
         yield from transaction.start()
         raised: BaseException | None = None
         result = None
-        outer = _joining.around.get()  # it may have ended, and this be a task that it has left behind
+        outer = (
+            _joining.around.get()
+        )  # it may have ended, and this be a task that it has left behind
         records = {self._work.record.digest, *(running.get() if outer and outer.session else ())}
         if _driver.is_async(self._client):
             call = partial(_call_coroutine, transaction, records, self._call)
@@ -193,7 +215,9 @@ class Executions:
             return (yield from self._commit(transaction, result))
         if end is not End.RAISED:
             return end, transaction.error
-        is_passing_by = isinstance(raised, ConnectionFailure) and transaction.trouble is Trouble.NONE
+        is_passing_by = (
+            isinstance(raised, ConnectionFailure) and transaction.trouble is Trouble.NONE
+        )
         return End.AGAIN if is_passing_by else end, raised
 
     def _commit(self, transaction: Transaction, result: Any) -> Steps[tuple[End, Any]]:
@@ -220,7 +244,11 @@ class Executions:
         try:
             yield from transaction.commit()
         except PyMongoError as exc:
-            is_refused = type(exc) is OperationFailure and transaction.is_refusal(exc) and not exc.has_error_label(UNKNOWN)
+            is_refused = (
+                type(exc) is OperationFailure
+                and transaction.is_refusal(exc)
+                and not exc.has_error_label(UNKNOWN)
+            )
             return End.RAISED if is_refused else End.AGAIN, exc  # else only the entry knows
         return End.COMMIT, result
 
@@ -244,7 +272,9 @@ class Executions:
         if advice := OF_TRANSACTIONS.get(code_of(exc)):
             exc.add_note(f"saferetry: {advice}")
         elif end is End.FAILED:
-            exc.add_note("saferetry: the handler went on after this error, but a transaction cannot: nothing was committed.")
+            exc.add_note(
+                "saferetry: the handler went on after this error, but a transaction cannot: nothing was committed."
+            )
         has_time = time.monotonic() - self._began < self._patience.seconds
         if not self._is_failure and isinstance(exc, self._work.retry_on) and has_time:
             self._may_go_on(exc, is_last=False)
@@ -265,7 +295,11 @@ class Executions:
 
 def is_hopeless(error: BaseException | None, count: int) -> bool:
     """Tell whether a handler reads something that is never the same, such as `$sample`, before an error that it expects."""
-    if not isinstance(error, PyMongoError) or is_passing(error, has_worked=True) or count < _MOST_CHANGES:
+    if (
+        not isinstance(error, PyMongoError)
+        or is_passing(error, has_worked=True)
+        or count < _MOST_CHANGES
+    ):
         return False
     error.add_note(
         "saferetry: this error ended the transaction. When that was made again, what the handler had read before was different "
@@ -275,7 +309,10 @@ def is_hopeless(error: BaseException | None, count: int) -> bool:
 
 
 def _call(transaction: Transaction, records: set[object], call: Callable[[], Any]) -> Any:
-    context, ours = copy_context(), (running, _joining.around)  # of its own, so that no signal leaves this thread in the record
+    context, ours = (
+        copy_context(),
+        (running, _joining.around),
+    )  # of its own, so that no signal leaves this thread in the record
     for variable, value in zip(ours, (frozenset(records), transaction), strict=True):
         context.run(variable.set, value)
     try:
@@ -286,7 +323,9 @@ def _call(transaction: Transaction, records: set[object], call: Callable[[], Any
                 variable.set(value)
 
 
-async def _call_coroutine(transaction: Transaction, records: set[object], call: Callable[[], Any]) -> Any:
+async def _call_coroutine(
+    transaction: Transaction, records: set[object], call: Callable[[], Any]
+) -> Any:
     tokens = running.set(frozenset(records)), _joining.around.set(transaction)
     try:
         return await call()

@@ -25,7 +25,10 @@ class Patience:
     def __init__(self, seconds: float) -> None:
         left = _driver.time_left()  # of a `pymongo.timeout` around the record
         longest = _MOST_RENEWALS * seconds
-        self.seconds, self._latest = seconds, time.monotonic() + (longest if left is None else min(left, longest))
+        self.seconds, self._latest = (
+            seconds,
+            time.monotonic() + (longest if left is None else min(left, longest)),
+        )
         self.is_over, self.slow = False, 0
         self.renew()
 

@@ -22,7 +22,15 @@ from saferetry.records.troubles import is_passing
 
 _MOST = 10_000  # statements that are kept
 _MOST_MEMBERS = 100_000  # of a bulk
-_RENEWED = ("getMore", "lsid", "maxTimeMS", "readConcern", "startTransaction", "txnNumber", "$clusterTime")  # in a command
+_RENEWED = (
+    "getMore",
+    "lsid",
+    "maxTimeMS",
+    "readConcern",
+    "startTransaction",
+    "txnNumber",
+    "$clusterTime",
+)  # in a command
 _SAYS_NOTHING = ("opTime", "operationTime", "electionId", "$clusterTime")  # in a reply
 _FOUND = ("n", "nInserted", "nMatched", "nRemoved", "nUpserted")  # how many documents, in a reply
 # What is at work around this code: names of records, and something that is unique for each call of a function.
@@ -56,7 +64,12 @@ class Statements:
         self._client, self._codec = client, codec_of(client)
         self._done: list[_Statement] = []
         # Of the statement at work: commands, what to send instead of the next ones, replies.
-        self._sent, self._again, self._heard, self.reply = list[Any](), list[Any](), list[int](), dict[str, Any]()
+        self._sent, self._again, self._heard, self.reply = (
+            list[Any](),
+            list[Any](),
+            list[int](),
+            dict[str, Any](),
+        )
         self._of, self._cursor = 0, 0  # the cursors that it went on with, and left
         self._cursors = dict[int, int]()  # ids that the handler has, and those in their place
 
@@ -87,9 +100,18 @@ class Statements:
             except Exception:  # noqa: BLE001 - an answer that cannot be compared
                 self.can_repeat = False
 
-    def make(self, call: Callable[[], Any], arguments: Mapping[str, Any], again: _Statement | None = None) -> Steps[Any]:
+    def make(
+        self, call: Callable[[], Any], arguments: Mapping[str, Any], again: _Statement | None = None
+    ) -> Steps[Any]:
         """Make a call, and listen."""
-        self._sent, self._heard, self.reply, self._of, self._cursor, bulk = [], [], {}, 0, 0, arguments["bulk"]
+        self._sent, self._heard, self.reply, self._of, self._cursor, bulk = (
+            [],
+            [],
+            {},
+            0,
+            0,
+            arguments["bulk"],
+        )
         self._again = [*again.sent] if again else []
         if bulk is None or not hasattr(bulk, "collection"):  # `client.bulk_write`
             self.can_repeat = self.can_repeat and bulk is None
@@ -103,7 +125,9 @@ class Statements:
             if is_anything_left:
                 yield call
         except PyMongoError:
-            if not counts["writeErrors"]:  # else an unordered bulk has gone on after its transaction had ended
+            if not counts[
+                "writeErrors"
+            ]:  # else an unordered bulk has gone on after its transaction had ended
                 raise
         if counts["writeErrors"]:
             raise BulkWriteError(counts)  # the driver would do so after this call
@@ -125,13 +149,24 @@ class Statements:
             bulk.ops, sent = _copied(bulk.ops), []
             upserts = [operation for _, operation in bulk.ops]
         else:
-            sent = [_copied({name: command[name] for name in command if name not in _RENEWED}) for command in self._sent]
+            sent = [
+                _copied({name: command[name] for name in command if name not in _RENEWED})
+                for command in self._sent
+            ]
             upserts = sent[-1].get("updates", sent) if sent else []
-        made = {"index": 0, "_id": self.reply.get("lastErrorObject", {}).get("upserted")}  # by `find_one_and_update`
-        for document in [*self.reply.get("upserted", ()), *([made] if made["_id"] is not None else [])]:
+        made = {
+            "index": 0,
+            "_id": self.reply.get("lastErrorObject", {}).get("upserted"),
+        }  # by `find_one_and_update`
+        for document in [
+            *self.reply.get("upserted", ()),
+            *([made] if made["_id"] is not None else []),
+        ]:
             _keep_id(upserts[document["index"]], document["_id"])
         cursor = self._cursor if arguments.get("is_read") else 0
-        self._done.append(_Statement(call, arguments, sent, self._heard, self._of, cursor, running.get(), wrote))
+        self._done.append(
+            _Statement(call, arguments, sent, self._heard, self._of, cursor, running.get(), wrote)
+        )
         self._heard = []  # a commit has replies, too
 
     def repeat(self) -> Steps[bool]:
@@ -167,15 +202,22 @@ class Statements:
             return False
         encoder = _driver.closure_of(arguments["func"]).get("self", self._client)
         try:
-            return bool(self._sent and bson.encode(self._sent[-1], codec_options=encoder.codec_options))
+            return bool(
+                self._sent and bson.encode(self._sent[-1], codec_options=encoder.codec_options)
+            )
         except _driver.NOT_SENT:
             return False
 
 
 def _copied(value: Any) -> Any:
     """Return a copy of documents and lists that nobody else can change."""
-    if type(value) is dict or (isinstance(value, Mapping) and not isinstance(value, RawBSONDocument)):  # which stays as it is
-        return {name: part if type(part) in AS_THEY_ARE else _copied(part) for name, part in value.items()}
+    if type(value) is dict or (
+        isinstance(value, Mapping) and not isinstance(value, RawBSONDocument)
+    ):  # which stays as it is
+        return {
+            name: part if type(part) in AS_THEY_ARE else _copied(part)
+            for name, part in value.items()
+        }
     return [_copied(part) for part in value] if isinstance(value, list | tuple) else value
 
 
@@ -183,7 +225,9 @@ def _keep_id(upsert: dict[str, Any], made: Any) -> None:
     """Let an upsert make its document with the `_id` that the server had given it: the handler may have it."""
     field = "u" if "u" in upsert else "update"
     operators = upsert[field].items() if isinstance(upsert[field], Mapping) else ()
-    if not isinstance(made, ObjectId) or any(name.startswith("$") and "_id" in fields for name, fields in operators):
+    if not isinstance(made, ObjectId) or any(
+        name.startswith("$") and "_id" in fields for name, fields in operators
+    ):
         return  # it comes from the upsert itself
     if isinstance(upsert[field], list):
         upsert[field].append({"$set": {"_id": {"$ifNull": ["$_id", made]}}})

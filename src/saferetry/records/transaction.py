@@ -27,7 +27,15 @@ from saferetry.errors import RefusedInRecordError
 from saferetry.records.beside import DDL, TOO_LATE, make_afterwards, make_beside, refuse_commands
 from saferetry.records.patience import Patience
 from saferetry.records.statements import Statements, running
-from saferetry.records.troubles import CONFLICT, NO_TRANSACTION, OF_TRANSACTIONS, UNKNOWN, Trouble, code_of, is_passing
+from saferetry.records.troubles import (
+    CONFLICT,
+    NO_TRANSACTION,
+    OF_TRANSACTIONS,
+    UNKNOWN,
+    Trouble,
+    code_of,
+    is_passing,
+)
 from saferetry.records.turns import Turns
 
 _LOOK = 1.0  # seconds after which a statement that waits looks for whom it waits
@@ -74,7 +82,9 @@ class Transaction:
     def start(self) -> Steps[None]:
         """Start it for the driver; the server hears of it with the first statement."""
         majority = WriteConcern("majority", wtimeout=int(self.patience.left * 1000) + 1)
-        yield lambda: self.session.start_transaction(ReadConcern("local"), majority, ReadPreference.PRIMARY)
+        yield lambda: self.session.start_transaction(
+            ReadConcern("local"), majority, ReadPreference.PRIMARY
+        )
 
     def commit(self) -> Steps[None]:
         """Commit, as often as needed to hear the answer; an error may mean that nobody knows.
@@ -91,7 +101,11 @@ class Transaction:
                 is_lost = is_passing(exc) and not exc.has_error_label(UNKNOWN)  # type: ignore[attr-defined]
                 if is_lost:  # if it was committed after all, the record's entry says so when it is made again
                     self._lose_all(exc)
-                if not is_passing(exc) or not self.patience.left or (is_lost and not self._statements.can_repeat):
+                if (
+                    not is_passing(exc)
+                    or not self.patience.left
+                    or (is_lost and not self._statements.can_repeat)
+                ):
                     raise
             yield Pause(jittered(attempt, 0.001, 0.5))
         self._end, session, self.session = "committed", self.session, None
@@ -104,14 +118,19 @@ class Transaction:
         self._end = "committed" if is_done else "given up"
         session, self.session = self.session, None  # what the handler leaves behind refers to it
         interruption: BaseException | None = None
-        with _driver.own_time(_CLEANING_UP, least=0.5), suppress(PyMongoError):  # the client may be closed
+        with (
+            _driver.own_time(_CLEANING_UP, least=0.5),
+            suppress(PyMongoError),
+        ):  # the client may be closed
             for attempt in count():
                 try:
                     if attempt or _left.looks_left(*self._sent):
                         _driver.forget(session)
                         yield Pause(jittered(attempt, 0.001, 0.1))
                     if self.was_asked and (_driver.time_left() or 0) > 0:
-                        yield self._kill(session)  # nothing of a transaction is left half done by this
+                        yield self._kill(
+                            session
+                        )  # nothing of a transaction is left half done by this
                         _driver.begin_anew(session)  # so the driver has nothing to abort
                     break
                 except GeneratorExit:
@@ -131,7 +150,10 @@ class Transaction:
         self._is_lost |= self._turns.drop_dead()
         while self._turns or self.inner:
             if not self.patience.left:
-                return self.lose(Trouble.ERROR, TimeoutError("an operation of another thread or task did not end"))
+                return self.lose(
+                    Trouble.ERROR,
+                    TimeoutError("an operation of another thread or task did not end"),
+                )
             yield Pause(0.001)
 
     def lose(self, trouble: Trouble, error: BaseException | None) -> None:
@@ -170,8 +192,12 @@ class Transaction:
             raise RefusedInRecordError(TOO_LATE)
         if client is not self._client:
             if not _joining.same_cluster(client, self._client):
-                return self._outer and self._outer.session_for(client)  # a record around this one, on another cluster
-            raise self.refuse("an operation of another client of the same cluster", "use the app's own client")
+                return self._outer and self._outer.session_for(
+                    client
+                )  # a record around this one, on another cluster
+            raise self.refuse(
+                "an operation of another client of the same cluster", "use the app's own client"
+            )
         if self._end == "given up":
             raise RefusedInRecordError(TOO_LATE)
         return self.session
@@ -190,7 +216,11 @@ class Transaction:
             del command["maxTimeMS"]  # the driver sends an insert's command again as it was
         self._is_users_limit = "maxTimeMS" in command
         self._statements.sending(command)
-        if self._limit and not self.patience.slow and (name in _WRITES or has_one_reply(command, name)):
+        if (
+            self._limit
+            and not self.patience.slow
+            and (name in _WRITES or has_one_reply(command, name))
+        ):
             command.setdefault("maxTimeMS", self._limit)
 
     def statement(self, call: Callable[..., Any], arguments: Mapping[str, Any]) -> Steps[Any]:
@@ -210,7 +240,9 @@ class Transaction:
             self._refuse_leftovers()
             refuse_commands(arguments, self)
             if arguments["operation"] in DDL:
-                if arguments["operation"] == "createIndexes" and self._statements:  # it needs their locks
+                if (
+                    arguments["operation"] == "createIndexes" and self._statements
+                ):  # it needs their locks
                     self._is_lost = True
                     yield self._kill(self.session)
                 return (yield from make_beside(call, self))
@@ -218,7 +250,9 @@ class Transaction:
             self._refuse_leftovers()
             return result
         finally:
-            self._turns.leave(ticket)  # not reached at once where a signal strikes between two steps
+            self._turns.leave(
+                ticket
+            )  # not reached at once where a signal strikes between two steps
 
     def _kill(self, session: Any) -> Callable[[], Any]:
         return partial(self._client.admin.command, "killSessions", [session.session_id])
@@ -248,7 +282,10 @@ class Transaction:
             _driver.begin_anew(self.session)
             if not (yield from self._statements.repeat()):
                 self.patience.renew()  # whoever has changed the data gets on
-                self.lose(Trouble.NOT_NOW, self.error or OperationFailure("what it has read has changed", NO_TRANSACTION))
+                self.lose(
+                    Trouble.NOT_NOW,
+                    self.error or OperationFailure("what it has read has changed", NO_TRANSACTION),
+                )
                 self.leave()
                 self._statements.forget()
 
@@ -277,14 +314,18 @@ class Transaction:
                     yield from self.after_waiting()
                 return result
             if time.monotonic() - began > _LOOK:
-                yield from _left.end_left(self._client, self._mark)  # one of them may hold what this statement needs
+                yield from _left.end_left(
+                    self._client, self._mark
+                )  # one of them may hold what this statement needs
             yield Pause(jittered(attempt, 0.001, 0.5))
 
     def _goes_on_after(self, exc: BaseException, bulk: Any) -> bool:
         """Note what an error means; tell whether the statement is made again."""
         code, patience = code_of(exc), self.patience
         self._lose_all(exc)
-        patience.slow += isinstance(exc, NetworkTimeout) or (code == STOPPED and not self._is_users_limit)
+        patience.slow += isinstance(exc, NetworkTimeout) or (
+            code == STOPPED and not self._is_users_limit
+        )
         is_users = isinstance(exc, PyMongoError) and exc.timeout and _driver.time_left() is not None
         if is_users or (code == STOPPED and self._is_users_limit) or self.is_refusal(exc):
             if not self._statements.can_repeat or code in OF_TRANSACTIONS:

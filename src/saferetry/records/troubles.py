@@ -11,9 +11,13 @@ from saferetry.client import LOGIN_REFUSED, STOPPED
 
 CONFLICT = 112  # another transaction is at work on the same document
 NO_TRANSACTION = 251  # the server has ended it
-NOT_IN_TRANSACTIONS = 263  # collections and indexes are made outside, time series and capped collections written
+NOT_IN_TRANSACTIONS = (
+    263  # collections and indexes are made outside, time series and capped collections written
+)
 _TOO_LARGE = "this is too much for one transaction: do less in one call."
-OF_TRANSACTIONS: dict[int | None, str] = {  # what only a transaction is refused, whatever it does: what to do
+OF_TRANSACTIONS: dict[
+    int | None, str
+] = {  # what only a transaction is refused, whatever it does: what to do
     NOT_IN_TRANSACTIONS: "a transaction cannot do this: do it before or after the record.",
     257: _TOO_LARGE,
     388: _TOO_LARGE,

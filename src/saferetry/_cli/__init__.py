@@ -1,0 +1,1 @@
+"""The `saferetry` command line. Applications never import this package."""

@@ -1,0 +1,89 @@
+"""The settings: arguments, the environment, and one error for all bad values."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from saferetry import MongoClient, Settings
+from saferetry.errors import ConfigurationError
+
+
+def test_all_bad_values_are_in_one_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SAFERETRY_KEEP_DAYS", "a week")
+    monkeypatch.setenv("SAFERETRY_DISABLED", "perhaps")
+    with pytest.raises(ConfigurationError) as caught:
+        Settings(retry_ms=-1, record_ms=True)
+    for part in (
+        "retry_ms",
+        "record_ms",
+        "SAFERETRY_KEEP_DAYS",
+        "a week",
+        "SAFERETRY_DISABLED",
+        "perhaps",
+    ):
+        assert part in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"record_ms": 0},
+        {"keep_days": 0},
+        {"retry_ms": 1.5},
+        {"retry_ms": "5"},
+        {"retry_ms": None},
+        {"retry_ms": 2**31},
+    ],
+)
+def test_a_bad_value_is_refused(given: dict[str, Any]) -> None:
+    with pytest.raises(ConfigurationError, match=next(iter(given))):
+        Settings(**given)
+
+
+def test_what_is_not_given_comes_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SAFERETRY_RETRY_MS", "5000")
+    monkeypatch.setenv("SAFERETRY_RECORD_MS", "7000")
+    settings = Settings(record_ms=8_000)
+    assert (settings.retry_ms, settings.record_ms, settings.keep_days) == (5_000, 8_000, 14)
+
+
+def test_a_mistyped_variable_is_told(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("SAFERETRY_RETRYMS", "5000")
+    Settings()
+    assert "SAFERETRY_RETRYMS is no setting" in caplog.text
+
+
+def test_the_switch_works_whatever_else_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SAFERETRY_DISABLED", "1")
+    monkeypatch.setenv("SAFERETRY_RETRY_MS", "soon")
+    assert (Settings().disabled, Settings().retry_ms) == (True, 20_000)
+
+
+@pytest.mark.parametrize(
+    ("uri", "options", "seconds"),
+    [
+        ("mongodb://a/", {}, 7.0),
+        (
+            "mongodb://a/?connectTimeoutMS=5&serverSelectionTimeoutMS=5&waitQueueTimeoutMS=5",
+            {"connectTimeoutMS": 5},
+            7.0,
+        ),
+        ("mongodb://a/?sockettimeoutms=3000", {}, 3.0),
+        ("mongodb://a/", {"socketTimeoutMS": 3000}, 3.0),
+        ("mongodb://a/?timeoutMS=3000", {}, None),
+        ("mongodb://a/", {"timeoutMS": 3000}, None),
+    ],
+)
+def test_a_client_without_socket_timeout_gets_the_one_of_the_settings(
+    uri: str, options: dict[str, Any], seconds: float | None
+) -> None:
+    settings = Settings(socket_timeout_ms=7_000)
+    for arguments in ({"host": uri}, {"host": [uri]}):
+        with MongoClient[dict[str, Any]](
+            connect=False, saferetry=settings, **arguments, **options
+        ) as client:
+            assert client.options.pool_options.socket_timeout == seconds

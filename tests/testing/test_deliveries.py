@@ -1,0 +1,126 @@
+"""`deliver_twice` finds what takes effect more than once; `lose_reply` loses replies of a real server."""
+
+from __future__ import annotations
+
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from typing import Any
+
+import pytest
+from pymongo import InsertOne, UpdateOne
+from pymongo.errors import AutoReconnect
+
+from saferetry import App
+from saferetry.errors import ConfigurationError
+from saferetry.testing import MockClient, deliver_twice, lose_reply
+from tests.conftest import RawClient
+from tests.support.driving import done
+from tests.testing.conftest import Shop
+
+
+async def test_a_handler_that_takes_effect_once_returns_its_result(
+    in_memory: Shop, on_server: Shop
+) -> None:
+    for shop in (in_memory, on_server):
+
+        @shop.once()
+        async def handle(key: str, lines: list[int]) -> str:
+            while lines:
+                await done(shop.db.c.insert_one({"_id": lines.pop()}))  # noqa: B023 - called in this round
+            return "paid"
+
+        assert await done(deliver_twice(handle, "k", lines=[1, 2])) == "paid"
+        assert sorted(await done(shop.db.c.distinct("_id"))) == [1, 2]
+        with pytest.raises(AssertionError, match="done before"):
+            await done(deliver_twice(handle, "k", lines=[1, 2]))
+
+
+async def test_what_another_client_writes_in_a_thread_is_found(
+    on_server: Shop, admin: RawClient
+) -> None:
+    @on_server.once()
+    async def handle(key: str) -> None:
+        await done(on_server.db.c.insert_one({}))
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(admin[on_server.db.name].audit.insert_one, {}).result()
+
+    with pytest.raises(AssertionError, match="handle writes to \\S+\\.audit outside its record"):
+        await done(deliver_twice(handle, "k"))
+
+
+def test_what_a_thread_writes_without_the_context_is_found_in_memory_too() -> None:
+    client = MockClient()
+
+    @App("threads", client).once(key="key")
+    def handle(key: str) -> None:
+        run = copy_context().run if key == "joins" else lambda call, *args: call(*args)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(run, client.test.c.insert_one, {}).result()
+
+    deliver_twice(handle, "joins")
+    with pytest.raises(AssertionError, match="done before"):
+        deliver_twice(handle, "joins")
+    with pytest.raises(AssertionError, match="handle writes to \\S+\\.c outside its record"):
+        deliver_twice(handle, "does not")
+
+
+def test_a_handler_that_remembers_what_it_has_written_is_found() -> None:
+    client, seen = MockClient(), set[str]()
+
+    @App("memory", client).once(key="key")
+    def handle(key: str, user: str) -> None:
+        client.test.c.insert_one({})
+        if user not in seen:
+            seen.add(user)
+            client.test.users.insert_one({"_id": user})
+
+    with pytest.raises(AssertionError, match="handle wrote 2 times, and 1 times when it ran again"):
+        deliver_twice(handle, "k", "ann")
+
+
+def test_a_key_that_is_another_each_time_is_found() -> None:
+    client = MockClient()
+    handle = App("keys", client).once(key=lambda _: uuid.uuid4())(
+        lambda _: client.test.c.insert_one({})
+    )
+    with pytest.raises(AssertionError, match="ran again"):
+        deliver_twice(handle, 1)
+    with pytest.raises(ConfigurationError, match=r"decorated with @app\.once"):
+        deliver_twice(print, 1)
+
+
+WRITES = [
+    (lambda db, _: db.c.insert_one({}), [0, None]),
+    (lambda db, _: db.c.update_one({}, {"$inc": {"n": 1}}), [1]),
+    (lambda db, _: db.c.find_one_and_update({}, {"$inc": {"n": 1}}), [1]),
+    (lambda db, _: db.c.bulk_write([UpdateOne({}, {"$inc": {"n": 1}}), InsertOne({})]), [1, None]),
+    (lambda _, handle: handle("k"), [1]),
+]
+
+
+@pytest.mark.parametrize(("write", "found"), WRITES)
+async def test_a_write_without_a_reply_is_made_once(
+    on_server: Shop, admin: RawClient, write: Any, found: list[Any]
+) -> None:
+    @on_server.once()
+    async def handle(key: str) -> None:
+        on_server.executions += 1
+        await done(on_server.db.c.find_one({}))
+        await done(on_server.db.c.update_one({}, {"$inc": {"n": 1}}))
+
+    real = admin[on_server.db.name].c
+    real.insert_one({"n": 0})
+    with lose_reply(on_server.client):
+        await done(write(on_server.db, handle))
+    assert [document.get("n") for document in real.find()] == found
+    assert on_server.executions <= 1  # it is the commit whose reply is lost
+
+
+async def test_the_replies_are_really_lost(on_server: Shop, mongod: Any) -> None:
+    plain = on_server.api.plain_client(mongod.uri)
+    with pytest.raises(AutoReconnect), lose_reply(plain):
+        await done(plain[on_server.db.name].c.insert_one({}))
+    assert await done(on_server.db.c.count_documents({})) == 1
+    with pytest.raises(AssertionError, match="no reply was lost"), lose_reply(on_server.client):
+        await done(on_server.db.c.find_one({}))

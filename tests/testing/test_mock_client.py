@@ -1,0 +1,237 @@
+"""`MockClient` does with a handler what a server does; for plain calls it is mongomock that takes PyMongo's arguments."""
+
+from __future__ import annotations
+
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+from bson.codec_options import CodecOptions
+from pymongo import DeleteOne, InsertOne, ReplaceOne, UpdateOne
+from pymongo.errors import DuplicateKeyError, OperationFailure, PyMongoError
+from pymongo.write_concern import WriteConcern
+
+from saferetry import App, MongoClient, Settings
+from saferetry.errors import ConfigurationError
+from saferetry.testing import AsyncMockClient, MockClient
+from tests.support.driving import done
+from tests.testing.conftest import Shop
+
+
+async def order(shop: Shop) -> Any:
+    await done(shop.db.c.insert_one({"n": 1}))
+    await done(shop.db.c.update_one({"_id": 0}, {"$inc": {"left": -1}}))
+    return {"id": uuid.UUID(int=7), "at": datetime(2026, 1, 2, tzinfo=UTC), "lines": (1, 2)}
+
+
+async def change_nothing(shop: Shop) -> Any:
+    await done(shop.db.c.update_one({"_id": 99}, {"$set": {"x": 1}}))
+
+
+async def fail(shop: Shop) -> Any:
+    await order(shop)
+    await done(shop.db.c.delete_one({"_id": 0}))
+    await done(shop.db.other.find_one_and_update({"_id": 5}, {"$set": {"x": 1}}, upsert=True))
+    raise LookupError
+
+
+async def fail_for_now(shop: Shop) -> Any:
+    await order(shop)
+    if shop.executions < 3:
+        raise TimeoutError
+
+
+async def live_with_a_duplicate(shop: Shop) -> Any:
+    try:
+        await done(shop.db.c.insert_one({"_id": 0}))
+    except DuplicateKeyError:
+        await done(shop.db.c.insert_one({"_id": 1}))
+
+
+async def swallow_an_error(shop: Shop) -> Any:
+    await order(shop)
+    try:
+        await done(shop.db.c.insert_many([{"_id": 0}]))
+    except PyMongoError:
+        return "fine"
+
+
+async def make_an_index(shop: Shop) -> Any:
+    await order(shop)
+    await done(shop.db.c.create_index("n"))
+
+
+async def return_an_object(shop: Shop) -> Any:
+    await order(shop)
+    return object()
+
+
+async def call_another(shop: Shop, last: str = "b") -> Any:
+    @shop.once(name="inner")
+    async def inner(key: str) -> Any:
+        await done(shop.db.c.insert_one({"inner": key}))
+        return {"a": 1, "b": 2}[key]
+
+    try:
+        return [await done(inner("a")), await done(inner("a")), await done(inner(last))]
+    except LookupError:
+        return "half of it"
+
+
+async def call_another_that_fails(shop: Shop) -> Any:
+    return await call_another(shop, "c")
+
+
+async def what_comes_of_it(shop: Shop, work: Any, *, is_handled: bool) -> list[Any]:
+    """Deliver a record twice, then other work under its key; return the ends and what is in the database."""
+
+    async def handle(key: str, amount: int) -> Any:
+        shop.executions += 1
+        return await work(shop)
+
+    async def deal_with(failure: Any) -> None:
+        if not isinstance(failure.exception, LookupError):
+            await done(
+                shop.db.failures.insert_one(
+                    {"key": failure.key, "why": type(failure.exception).__name__}
+                )
+            )
+
+    await done(shop.db.c.insert_one({"_id": 0, "left": 10}))
+    handler = shop.once(
+        retry_on=TimeoutError, on_failure=shop.api.function(deal_with) if is_handled else None
+    )(handle)
+    ends: list[Any] = []
+    for amount in (0, 0, 5):
+        try:
+            ends.append(await done(handler("k", amount)))
+        except Exception as exc:  # noqa: BLE001 - compared
+            ends.append(type(exc))
+    for name in ("c", "other", "failures"):
+        found = await done(shop.db[name].find({}, {"_id": 0}).to_list())
+        ends.append(sorted(map(repr, found)))
+    entries = await done(shop.db.saferetry_records.find().to_list())
+    return [
+        *ends,
+        [(entry["_id"]["handler"], entry["_id"]["key"], entry["arguments"]) for entry in entries],
+    ]
+
+
+WORK = [
+    order, change_nothing, fail, fail_for_now, live_with_a_duplicate, swallow_an_error, make_an_index, return_an_object,
+    call_another, call_another_that_fails,
+]  # fmt: skip
+
+
+@pytest.mark.parametrize("is_handled", [False, True])
+@pytest.mark.parametrize("work", WORK)
+async def test_a_handler_ends_in_memory_as_on_a_server(
+    in_memory: Shop, on_server: Shop, work: Any, is_handled: bool
+) -> None:
+    expected = await what_comes_of_it(on_server, work, is_handled=is_handled)
+    assert await what_comes_of_it(in_memory, work, is_handled=is_handled) == expected
+
+
+CALLS = [
+    (lambda c: c.insert_many([{"_id": 2}, {"_id": 3}], comment="x"), [1, 2, 3]),
+    (
+        lambda c: c.update_one(
+            {"_id": 2}, {"$set": {"a": 1}}, upsert=True, comment="x", hint="_id_", let=None
+        ),
+        [1, 2],
+    ),
+    (lambda c: c.delete_one({"_id": 1}, comment="x"), []),
+    (
+        lambda c: c.bulk_write(
+            [InsertOne({"_id": 2}), UpdateOne({"_id": 2}, {"$inc": {"a": 1}})], comment="x"
+        ),
+        [1, 2],
+    ),
+    (
+        lambda c: c.bulk_write(
+            [ReplaceOne({"_id": 3}, {}, upsert=True), DeleteOne({"_id": 1})], session=None
+        ),
+        [3],
+    ),
+    (lambda c: c.insert_one({"_id": uuid.UUID(int=1)}), [1, uuid.UUID(int=1)]),
+    (lambda c: c.distinct("_id", maxTimeMS=100, comment="x"), [1]),
+]
+
+
+@pytest.mark.parametrize(("call", "found"), CALLS)
+async def test_arguments_that_mongomock_refuses_are_left_out(
+    in_memory: Shop, call: Any, found: list[Any]
+) -> None:
+    await done(in_memory.db.c.insert_one({"_id": 1}))
+    await done(call(in_memory.db.with_options(write_concern=WriteConcern("majority")).c))
+    assert [
+        document["_id"] for document in await done(in_memory.db.c.find(comment="x").to_list())
+    ] == found
+
+
+def test_it_is_taken_for_a_client_of_saferetrys() -> None:
+    with MockClient() as client:
+        assert isinstance(client, MongoClient)
+        assert client.shop.client is client
+        assert (
+            client.shop.get_collection("c", codec_options=CodecOptions(tz_aware=True)).full_name
+            == "shop.c"
+        )
+
+
+async def test_cursors_of_the_asynchronous_one_are_read_as_pymongos_are() -> None:
+    async with AsyncMockClient() as client:
+        await client.shop.c.insert_many([{"_id": number} for number in range(4)])
+        cursor = client.shop.c.find().sort("_id", -1).limit(3)
+        assert await cursor.to_list(1) == [{"_id": 3}]
+        assert [document async for document in cursor] == [{"_id": 2}, {"_id": 1}]
+        assert [
+            document async for document in await client.shop.c.aggregate([{"$count": "n"}])
+        ] == [{"n": 4}]
+        assert [index["name"] async for index in await client.shop.c.list_indexes()] == ["_id_"]
+
+
+def test_it_takes_the_place_of_a_real_client_for_handlers_that_are_decorated_already() -> None:
+    with MongoClient[Any]("mongodb://127.0.0.1:1/shop", connect=False) as real:
+        app = App("takes-the-place", real)
+        handle = app.once(key="key")(lambda key: app.client.shop.c.insert_one({"key": key}))
+        app.client = MockClient()
+        handle("k")
+        handle("k")
+        assert app.client.shop.c.count_documents({}) == 1
+
+
+def test_a_handler_of_the_other_half_is_refused_at_once() -> None:
+    with pytest.raises(ConfigurationError, match="AsyncMongoClient"):
+
+        @App("other-half", MockClient()).once(key="key")
+        async def handle(key: str) -> None: ...
+
+
+async def test_records_at_the_same_time_are_each_done_once(in_memory: Shop) -> None:
+    @in_memory.once()
+    async def handle(key: int) -> None:
+        before = await done(in_memory.db.c.find_one({"_id": 0})) or {"n": 0}
+        await done(in_memory.db.c.replace_one({"_id": 0}, {"n": before["n"] + 1}, upsert=True))
+
+    async def deliver(number: int) -> None:
+        await done(handle(number % 5))
+
+    await in_memory.api.at_once(deliver, 20)
+    assert await done(in_memory.db.c.find_one({})) == {"_id": 0, "n": 5}
+
+
+def test_a_record_that_waits_for_one_in_a_thread_of_its_own_says_so() -> None:
+    app = App("waits", MockClient())
+    app.client._saferetry = Settings(record_ms=5)
+    inner = app.once(key="key", name="inner")(lambda key: None)
+
+    @app.once(key="key")
+    def handle(key: str) -> None:
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(inner, key).result()
+
+    with pytest.raises(OperationFailure, match="in a thread"):
+        handle("k")
