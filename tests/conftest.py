@@ -1,4 +1,4 @@
-"""Fixtures on a real mongod, and the rule that no test is skipped in silence."""
+"""Fixtures for a real mongod, and a hook that fails the run if any test is skipped."""
 
 from __future__ import annotations
 
@@ -17,28 +17,31 @@ RawClient = MongoClient[dict[str, Any]]
 
 @pytest.fixture(scope="session")
 def mongod() -> Iterator[Mongod]:
-    """A single-node replica set (LAB_MONGOD names the binary); a test that kills it must restart it."""
+    """A single-node replica set. A test that kills it must restart it.
+
+    The environment variable LAB_MONGOD selects the binary.
+    """
     with Mongod() as server:
         yield server
 
 
 @pytest.fixture(scope="session")
 def standalone() -> Iterator[Mongod]:
-    """A mongod that is no replica set; started by the first test that asks for it."""
+    """A standalone mongod, started by the first test that requests it."""
     with Mongod(replica_set=None) as server:
         yield server
 
 
 @pytest.fixture(scope="session")
 def admin(mongod: Mongod) -> Iterator[RawClient]:
-    """A plain PyMongo client of `mongod`: sets failpoints and looks at what is really there."""
+    """A plain PyMongo client of `mongod`, for setting failpoints and inspecting stored data."""
     with MongoClient[dict[str, Any]](mongod.uri, appName=random_name("admin")) as client:
         yield client
 
 
 @pytest.fixture
 def database_name(admin: RawClient) -> Iterator[str]:
-    """The name of a database of this test's own on `mongod`, dropped afterwards."""
+    """A unique database name on `mongod`. The database is dropped after the test."""
     name = random_name("test")
     yield name
     admin.drop_database(name)
@@ -52,9 +55,9 @@ def log() -> CommandLog:
 
 @pytest.fixture
 def proxy(mongod: Mongod) -> Iterator[Callable[..., Proxy]]:
-    """A factory of started proxies before `mongod` (or another `target_port=`), all closed afterwards.
+    """A factory of running proxies to `mongod` or to `target_port`, closed after the test.
 
-    Takes what `Proxy` takes: `proxy(command="insert", times=2)`.
+    It takes the arguments of `Proxy`, e.g. `proxy(command="insert", times=2)`.
     """
     with ExitStack() as stack:
 
@@ -65,14 +68,14 @@ def proxy(mongod: Mongod) -> Iterator[Callable[..., Proxy]]:
 
 
 @pytest.fixture(autouse=True)
-def heard_warnings() -> None:
-    """Let warnings be heard again after a test of Celery, whose worker sets the level of all loggers."""
+def reset_log_level() -> None:
+    """Reset the root logger to WARNING, because the worker in the Celery test changes it."""
     logging.getLogger().setLevel(logging.WARNING)
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """Fail a run that has skipped something in silence, or expected a failure."""
+    """Fail the run if any test was skipped or marked as an expected failure."""
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
     if reporter is not None and any(
         reporter.stats.get(outcome) for outcome in ("skipped", "xfailed", "xpassed")
@@ -82,7 +85,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
 @pytest.fixture(scope="session")
 def login(admin: RawClient) -> dict[str, str]:
-    """Options of a client that logs in."""
+    """Create a user and return the client options that authenticate as that user."""
     name = random_name("user")
     admin.admin.command("createUser", name, pwd="secret", roles=["readWriteAnyDatabase"])
     return {"username": name, "password": "secret"}

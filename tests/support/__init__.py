@@ -1,4 +1,4 @@
-"""What the tests share: the lab, names of their own, and waiting for a condition instead of for a time."""
+"""Shared test helpers: servers, fault injection, unique names and polling for a condition."""
 
 from __future__ import annotations
 
@@ -37,20 +37,20 @@ T = TypeVar("T")
 
 
 def random_name(prefix: str) -> str:
-    """Return a name that is new in every call, fit for databases, collections and appNames."""
+    """Return a unique name that is valid for a database, a collection or an appName."""
     return f"{prefix}_{uuid.uuid4().hex[:12]}"
 
 
 def app_name() -> str:
-    """Return an appName for a client, so that failpoints and $currentOp mean this client only."""
+    """Return a unique appName, so that failpoints and $currentOp can select a single client."""
     return random_name("app")
 
 
 def eventually(predicate: Callable[[], T], timeout: float = 10.0) -> T:
-    """Call `predicate` every 10 ms until what it returns is true, and return that.
+    """Call `predicate` every 10 ms until it returns a truthy value, and return that value.
 
     Raises:
-        AssertionError: it was never true in `timeout` seconds; the last value is in the message.
+        AssertionError: `timeout` seconds passed first. The message includes the last value.
     """
     deadline = time.monotonic() + timeout
     while not (value := predicate()):

@@ -1,4 +1,4 @@
-"""What a client sends to its server."""
+"""A command listener that records what a client sends."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from pymongo.monitoring import (
 
 
 class CommandLog(CommandListener):
-    """Remember what a client sends, in order; the driver's own second tries are sends too. Thread-safe.
+    """Record a client's commands in order, including PyMongo's own retries. Thread-safe.
 
     Attributes:
-        failures: the commands that had no reply, or one that said no.
+        failures: The events of commands that got an error reply or no reply.
 
     Example:
         log = CommandLog()
@@ -34,7 +34,7 @@ class CommandLog(CommandListener):
         return [event.command_name for event in list(self._started)]
 
     def commands(self, *names: str) -> list[dict[str, Any]]:
-        """Return the commands sent that have one of these names; without a name all."""
+        """Return the commands sent with one of these names, or all if no name is given."""
         return [
             dict(event.command)
             for event in list(self._started)
@@ -42,21 +42,21 @@ class CommandLog(CommandListener):
         ]
 
     def sends(self, *names: str) -> int:
-        """Count them, e.g. `sends("insert")`."""
+        """Count the commands sent with one of these names, or all if no name is given."""
         return len(self.commands(*names))
 
     def clear(self) -> None:
-        """Forget everything so far."""
+        """Discard the recorded commands and failures."""
         self.failures.clear()
         self._started.clear()
 
     def started(self, event: CommandStartedEvent) -> None:
-        """Take note; called by the driver."""
+        """Record a command that the driver is sending."""
         self._started.append(event)
 
     def succeeded(self, event: CommandSucceededEvent) -> None:
-        """Do nothing; called by the driver."""
+        """Ignore a successful reply."""
 
     def failed(self, event: CommandFailedEvent) -> None:
-        """Take note; called by the driver."""
+        """Record a failed command."""
         self.failures.append(event)

@@ -1,7 +1,7 @@
-"""One test for both halves of PyMongo: `async def` tests that drive clients for threads and for asyncio alike.
+"""Run one `async def` test against both the sync and the async PyMongo API.
 
-A test says `await done(collection.insert_one({}))`: a client for threads has done its work by then and `done` hands the result
-on; one for asyncio returns something to await.
+A test writes `await done(collection.insert_one({}))`. A sync client has already returned its
+result, which `done` passes through. An async client returns an awaitable, which `done` awaits.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ import saferetry
 from tests.support.commands import CommandLog
 
 OPTIONS: dict[str, Any] = {
-    "heartbeatFrequencyMS": 500,  # with polling, a server that said "not primary" is looked at again at once
+    "heartbeatFrequencyMS": 500,
+    # With polling, a server that replied "not primary" is checked again immediately.
     "serverMonitoringMode": "poll",
     "socketTimeoutMS": 5_000,
 }
@@ -28,20 +29,20 @@ Work = Callable[..., Coroutine[Any, Any, Any]]
 
 
 async def done(call: Any) -> Any:
-    """Return the result of a call to either kind of client."""
+    """Return the result of a sync or async call, awaiting it if necessary."""
     return await call if inspect.isawaitable(call) else call
 
 
 class Api:
-    """One half; closes the clients it made when the test ends."""
+    """The sync or the async API. Creates clients and closes them when the test ends."""
 
     def __init__(self, name: str) -> None:
         self.is_async = name == "async"
         self._clients: list[Any] = []
 
     def client(self, uri: str, log: CommandLog | None = None, **options: Any) -> Any:
-        """Return a client of saferetry."""
-        return self._made(
+        """Return a new saferetry client, with `OPTIONS` as defaults."""
+        return self._create_client(
             saferetry.AsyncMongoClient if self.is_async else saferetry.MongoClient,
             uri,
             log,
@@ -49,69 +50,81 @@ class Api:
         )
 
     def plain_client(self, uri: str, log: CommandLog | None = None, **options: Any) -> Any:
-        """Return a client of PyMongo with the same options."""
-        return self._made(
+        """Return a new plain PyMongo client, with `OPTIONS` as defaults."""
+        return self._create_client(
             pymongo.AsyncMongoClient if self.is_async else pymongo.MongoClient, uri, log, options
         )
 
     def function(self, work: Work) -> Callable[..., Any]:
-        """Return a handler for this half: the coroutine function itself, or a plain function that does the same."""
+        """Return the coroutine function itself for the async API, or else a sync equivalent."""
 
         def plain(*args: Any, **kwargs: Any) -> Any:
-            return _run_without_waiting(work(*args, **kwargs))
+            return _run_synchronously(work(*args, **kwargs))
 
         plain.__name__ = plain.__qualname__ = work.__name__
-        plain.__signature__ = inspect.signature(work)  # type: ignore[attr-defined]  # mypy does not know it
+        plain.__signature__ = inspect.signature(work)
         return work if self.is_async else plain
 
     async def at_once(self, work: Work, count: int) -> list[Any]:
-        """Run `work(0)`, `work(1)`, ... in threads or tasks, and return what they returned; the first error is raised."""
+        """Run `work(0)` to `work(count - 1)` concurrently, in threads or tasks.
+
+        Returns the results in order, or raises the first error.
+        """
         if not self.is_async:
             with ThreadPoolExecutor(count) as pool:
                 return list(pool.map(self.function(work), range(count)))
-        # All end before an error is raised: cancelling many of the driver's tasks at once can leave its lock taken for ever.
-        ends = await asyncio.gather(*map(work, range(count)), return_exceptions=True)
-        for end in ends:
-            if isinstance(end, BaseException):
-                raise end
-        return ends
+        # Wait for all tasks before raising: cancelling many of the driver's tasks at once can leave
+        # its lock held forever.
+        outcomes = await asyncio.gather(*map(work, range(count)), return_exceptions=True)
+        for outcome in outcomes:
+            if isinstance(outcome, BaseException):
+                raise outcome
+        return outcomes
 
     async def close(self) -> None:
         """Close all clients."""
         for client in self._clients:
             await done(client.close())
 
-    def _made(
-        self, kind: Callable[..., Any], uri: str, log: CommandLog | None, options: dict[str, Any]
+    def _create_client(
+        self,
+        client_class: Callable[..., Any],
+        uri: str,
+        log: CommandLog | None,
+        options: dict[str, Any],
     ) -> Any:
-        own = {name: value for name, value in OPTIONS.items() if name not in uri}
-        client = kind(uri, event_listeners=[log] if log else [], **{**own, **options})
+        defaults = {name: value for name, value in OPTIONS.items() if name not in uri}
+        client = client_class(uri, event_listeners=[log] if log else [], **{**defaults, **options})
         self._clients.append(client)
         return client
 
 
-def _run_without_waiting(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """Run a coroutine in which nothing waits, since all its calls are those of a client for threads."""
+def _run_synchronously(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Run a coroutine that never suspends because it only calls a sync client."""
     try:
         coroutine.send(None)
     except StopIteration as stop:
         return stop.value
     coroutine.close()
-    raise AssertionError("it must not wait for anything else")
+    raise AssertionError("a coroutine run with the sync API must not suspend")
 
 
 @pytest.fixture(autouse=True)
 def short_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the driver look at a lost server again at once instead of after 0.5 s; its own suite does so (client_knobs)."""
+    """Let PyMongo recheck an unavailable server after 20 ms instead of 500 ms.
+
+    PyMongo's own test suite does the same with `client_knobs`.
+    """
     monkeypatch.setattr(common, "MIN_HEARTBEAT_INTERVAL", 0.02)
 
 
 @pytest.fixture(params=["sync", "async"])
 async def api(request: pytest.FixtureRequest, proxy: object) -> AsyncIterator[Api]:
-    """PyMongo's half for threads, then the one for asyncio.
+    """Run the test once with the sync API and once with the async API.
 
-    It asks for `proxy` because the proxies must outlive the clients: closing a client without its server takes 30 seconds.
+    This depends on `proxy` so that proxies outlive the clients: closing a client that cannot reach
+    its server takes 30 seconds.
     """
-    half = Api(request.param)
-    yield half
-    await half.close()
+    selected = Api(request.param)
+    yield selected
+    await selected.close()

@@ -1,7 +1,6 @@
-"""Faults inside the server, as context managers that always switch off.
+"""Server failpoints as context managers that always disable them on exit.
 
-A failpoint is one setting for a whole server: two of the same name at a time are not possible. The client given is a plain
-one that the failpoint does not hit.
+A failpoint is server-wide, so two with the same name cannot be active at once.
 """
 
 from __future__ import annotations
@@ -13,23 +12,26 @@ from typing import Any
 from pymongo import MongoClient
 
 Client = MongoClient[dict[str, Any]]
-SwitchOff = Callable[[], None]
+Disable = Callable[[], None]
 
 
 @contextmanager
 def failpoint(
     client: Client, name: str, data: Mapping[str, object], *, times: int | None = None
-) -> Iterator[SwitchOff]:
-    """Switch a failpoint on, and off at the end or when the callable it gives is called (from any thread).
+) -> Iterator[Disable]:
+    """Enable a failpoint for the duration of the block.
 
     Args:
-        client: see the module.
-        name: of the failpoint.
-        data: its arguments.
-        times: how often it fires; None for as long as it is on.
+        client: A plain PyMongo client that the failpoint does not affect.
+        name: The name of the failpoint.
+        data: The failpoint's arguments.
+        times: How often it fires, or None for as long as it is enabled.
+
+    Yields:
+        A function that disables the failpoint early. It may be called from any thread.
     """
 
-    def switch_off() -> None:
+    def disable() -> None:
         client.admin.command("configureFailPoint", name, mode="off")
 
     try:
@@ -39,9 +41,9 @@ def failpoint(
             mode={"times": times} if times else "alwaysOn",
             data=dict(data),
         )
-        yield switch_off
+        yield disable
     finally:
-        switch_off()
+        disable()
 
 
 def fail_command(
@@ -51,17 +53,19 @@ def fail_command(
     commands: Sequence[str],
     times: int | None = None,
     **data: object,
-) -> AbstractContextManager[SwitchOff]:
-    """Let commands fail on the server, those of the client with this appName only.
+) -> AbstractContextManager[Disable]:
+    """Make the server fail commands from the client with this appName.
 
-    `closeConnection=True` fails before execution; `blockConnection=True, blockTimeMS=n` ignores maxTimeMS.
+    `closeConnection=True` fails before execution. `blockConnection=True, blockTimeMS=n` ignores
+    maxTimeMS.
 
     Args:
-        client: see the module.
-        app_name: the failing client's `appName`; make it random.
-        commands: names of commands, e.g. `["insert"]`.
-        times: how many of them fail; None for all.
-        data: what happens, e.g. `errorCode=91, errorLabels=["RetryableWriteError"]`, `writeConcernError={...}`.
+        client: A plain PyMongo client that the failpoint does not affect.
+        app_name: The `appName` of the affected client, which should be unique.
+        commands: Command names, e.g. `["insert"]`.
+        times: How many commands fail, or None for all.
+        data: How they fail, e.g. `errorCode=91, errorLabels=["RetryableWriteError"]` or
+            `writeConcernError={...}`.
     """
     return failpoint(
         client,
@@ -73,14 +77,17 @@ def fail_command(
 
 def hold_inserts(
     client: Client, namespace: str, *, interruptible: bool = False
-) -> AbstractContextManager[SwitchOff]:
-    """Hold inserts into one collection inside the engine, session checked out, nothing written, no lock taken.
+) -> AbstractContextManager[Disable]:
+    """Stall inserts into one collection inside the server.
+
+    A stalled insert has checked out its session, but has written nothing and holds no lock.
 
     Args:
-        client: see the module.
+        client: A plain PyMongo client that the failpoint does not affect.
         namespace: "database.collection".
-        interruptible: whether maxTimeMS, killSessions and killOp end a held insert at once. If not, they mark it and it
-            ends, unwritten, when it is let go, as most real stalls do. On server 4.4 held inserts always are.
+        interruptible: Whether maxTimeMS, killSessions and killOp end a stalled insert immediately.
+            Otherwise they only mark it, and it fails without writing once it is released, as in
+            most real stalls. On MongoDB 4.4 stalled inserts are always interruptible.
     """
     return failpoint(
         client,
@@ -91,8 +98,8 @@ def hold_inserts(
 
 def hold_updates(
     client: Client, namespace: str, *, interruptible: bool = False
-) -> AbstractContextManager[SwitchOff]:
-    """Hold updates, single and multi, of one collection inside the engine; see `hold_inserts`."""
+) -> AbstractContextManager[Disable]:
+    """Stall single- and multi-document updates of one collection; see `hold_inserts`."""
     return failpoint(
         client,
         "hangDuringBatchUpdate",

@@ -1,4 +1,4 @@
-"""A replica set of mongods of our own, with a primary to kill and to step down."""
+"""A disposable replica set whose primary can be killed or stepped down."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from saferetry._demo.process import LabError
 from saferetry._demo.proxy import Proxy
 
 _NAME = "rs0"
-_PATIENCE = 60.0  # seconds
+_TIMEOUT = 60.0  # seconds
 
 
 class ReplicaSet:
-    """Members on 127.0.0.1, each behind a `Proxy` of its own, under whose address the set knows it.
+    """A replica set on 127.0.0.1, each member configured with the address of its own `Proxy`.
 
-    So whatever a client sends to the primary can be cut or lose its reply at `proxy_of(primary)`. A dead primary is
-    replaced after 2 seconds.
+    All traffic to the primary therefore passes `proxy_of(primary)`, which can cut a command or drop
+    its reply. A dead primary is replaced after 2 seconds.
 
     Args:
-        size: number of members.
-        proxied: whether there are proxies; without them measured times are the servers' own.
+        size: The number of members.
+        proxied: Whether to use proxies. Without them, timings include no proxy overhead.
 
     Attributes:
-        members: the servers, primary or not.
+        members: All servers, including the primary.
 
     Example:
         with ReplicaSet() as servers:
@@ -43,7 +43,7 @@ class ReplicaSet:
         self._stack = ExitStack()
 
     def __enter__(self) -> Self:
-        """Start the members, make them a set, and wait for a primary with all others as secondaries."""
+        """Start and initiate the set, then wait for a primary and for all secondaries."""
         with ExitStack() as stack:
             for member in self.members:
                 stack.enter_context(member)
@@ -72,7 +72,7 @@ class ReplicaSet:
 
     @property
     def uri(self) -> str:
-        """The connection string; it has a query part."""
+        """The connection string. It already has a query part, so append options with `&`."""
         return f"mongodb://{','.join(self._hosts)}/?replicaSet={_NAME}"
 
     def proxy_of(self, member: Mongod) -> Proxy:
@@ -80,27 +80,28 @@ class ReplicaSet:
         return self._proxies[member.port]
 
     def primary(self, *, whole: bool = False) -> Mongod:
-        """Return the member that is primary now, as soon as there is one.
+        """Wait until there is a primary and return it.
 
         Args:
-            whole: whether to wait until all others are its secondaries.
+            whole: Whether to also wait until all other members are secondaries.
 
         Raises:
-            LabError: that was not so in 60 seconds.
+            LabError: The set did not reach that state within 60 seconds.
         """
-        deadline = time.monotonic() + _PATIENCE
+        deadline = time.monotonic() + _TIMEOUT
         while time.monotonic() < deadline:
             states = [_state(member) for member in self.members]
             if "primary" in states and (not whole or states.count("secondary") == len(states) - 1):
                 return self.members[states.index("primary")]
             time.sleep(0.05)
-        raise LabError(f"after {_PATIENCE:g} s the members are {states}")
+        raise LabError(f"after {_TIMEOUT:g} s the members are {states}")
 
     def step_down(self) -> None:
-        """Let the primary step down; another one is elected, which takes a moment."""
+        """Step down the primary without waiting for the election of its successor."""
         primary = self.primary(whole=True)
         for member in self.members:
-            if member is not primary:  # one that stepped down a moment ago may be elected again
+            # Unfreeze the others, so that a member that recently stepped down is electable.
+            if member is not primary:
                 with member.direct() as client:
                     client.admin.command("replSetFreeze", 0)
         with primary.direct() as client, contextlib.suppress(AutoReconnect):
@@ -117,4 +118,6 @@ def _state(member: Mongod) -> str:
             hello = client.admin.command("isMaster")
     except PyMongoError as exc:
         return type(exc).__name__
-    return "primary" if hello["ismaster"] else "secondary" if hello.get("secondary") else "neither"
+    if hello["ismaster"]:
+        return "primary"
+    return "secondary" if hello.get("secondary") else "neither"

@@ -13,7 +13,10 @@ from saferetry._demo.process import Process, free_port
 
 @contextmanager
 def sharded_cluster():
-    """Start a cluster and yield the ports of its mongos. If the chosen mongod came without a mongos, use the pinned release."""
+    """Start a cluster and yield the ports of its mongos routers.
+
+    If the selected mongod has no mongos in its directory, the pinned release is used instead.
+    """
     mongod = find_mongod().resolve()
     if not mongod.with_name("mongos").exists():
         mongod = pinned_mongod(DEFAULT_SERIES)
