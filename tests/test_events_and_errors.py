@@ -1,4 +1,4 @@
-"""Events reach those who listen, errors reach other processes, waits differ."""
+"""Event listeners and logging, the error classes, and jittered backoff."""
 
 from __future__ import annotations
 
@@ -13,16 +13,18 @@ from saferetry import errors, events
 from saferetry._steps import jittered
 
 
-def tell(kind: events.Kind = "gave_up") -> None:
+def emit_event(kind: events.Kind = "gave_up") -> None:
     events.tell(kind, app=None, handler="insert", seconds=1.5, exc=OperationFailure("secret", 18))
 
 
-def test_an_event_holds_type_and_code_and_no_text(caplog: pytest.LogCaptureFixture) -> None:
+def test_event_has_the_error_type_and_code_but_not_its_message(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     seen: list[events.Event] = []
     stop = events.listen(seen.append)
-    tell()
+    emit_event()
     stop()
-    tell()
+    emit_event()
     assert seen == [
         events.Event(
             kind="gave_up", handler="insert", seconds=1.5, code=18, error="OperationFailure"
@@ -31,10 +33,12 @@ def test_an_event_holds_type_and_code_and_no_text(caplog: pytest.LogCaptureFixtu
     assert "secret" not in caplog.text
 
 
-def test_a_listener_that_fails_changes_nothing(caplog: pytest.LogCaptureFixture) -> None:
+def test_failing_listener_is_logged_and_does_not_affect_others(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     seen: list[events.Event] = []
     stops = [events.listen(lambda _event: 1 / 0), events.listen(seen.append)]
-    tell()
+    emit_event()
     for stop in stops:
         stop()
     assert len(seen) == 1
@@ -44,26 +48,28 @@ def test_a_listener_that_fails_changes_nothing(caplog: pytest.LogCaptureFixture)
 @pytest.mark.parametrize(
     ("kind", "level"), [("gave_up", "WARNING"), ("resent", "INFO"), ("done", "DEBUG")]
 )
-def test_the_log_has_a_line_for_each_event(
+def test_event_is_logged_at_the_level_of_its_kind(
     caplog: pytest.LogCaptureFixture, kind: events.Kind, level: str
 ) -> None:
     with caplog.at_level(logging.DEBUG, "saferetry"):
-        tell(kind)
+        emit_event(kind)
     assert [record.levelname for record in caplog.records] == [level]
 
 
 @pytest.mark.parametrize("kind", [kind for kind in vars(errors).values() if isinstance(kind, type)])
-def test_an_error_can_be_pickled_and_is_nothing_that_handlers_catch(kind: type[Exception]) -> None:
-    error = pickle.loads(pickle.dumps(kind("what to do")))  # noqa: S301 - our own
+def test_error_is_picklable_and_is_neither_a_pymongo_error_nor_a_value_error(
+    kind: type[Exception],
+) -> None:
+    error = pickle.loads(pickle.dumps(kind("what to do")))  # noqa: S301 - trusted data
     assert (type(error), str(error)) == (kind, "what to do")
     assert isinstance(error, errors.SafeRetryError)
     assert not isinstance(error, ValueError | PyMongoError)
 
 
-def test_R49_waits_grow_and_differ_from_client_to_client() -> None:
+def test_backoff_grows_exponentially_with_full_jitter() -> None:
     random.seed(49)
-    waits = [[jittered(attempt, 0.1, 1.0) for attempt in range(1, 9)] for _client in range(1_000)]
-    for attempt, column in enumerate(zip(*waits, strict=True)):
-        longest = min(0.1 * 2**attempt, 1.0)
-        assert 0.95 * longest < max(column) <= longest
-        assert min(column) < 0.05 * longest
+    delays = [[jittered(attempt, 0.1, 1.0) for attempt in range(1, 9)] for _client in range(1_000)]
+    for attempt, column in enumerate(zip(*delays, strict=True)):
+        cap = min(0.1 * 2**attempt, 1.0)
+        assert 0.95 * cap < max(column) <= cap
+        assert min(column) < 0.05 * cap

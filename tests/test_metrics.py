@@ -1,4 +1,4 @@
-"""What happens is counted by the real libraries."""
+"""Metrics export, tested against the real Prometheus and OpenTelemetry libraries."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support import random_name
 
 @pytest.fixture
 def refund(monkeypatch: pytest.MonkeyPatch) -> Callable[[int], None]:
-    """A handler that fails for 0; what listens to it is forgotten afterwards."""
+    """A handler that fails for order 0. Event listeners are removed after the test."""
     monkeypatch.setattr(events, "_listeners", set())
     client = MockClient()
     app = App("billing", client, database=random_name("shop"))
@@ -30,14 +30,14 @@ def refund(monkeypatch: pytest.MonkeyPatch) -> Callable[[int], None]:
 
 
 def deliver(refund: Callable[[int], None]) -> None:
-    """Do one piece of work twice, and one that fails."""
+    """Make one successful call, one duplicate and one failing call."""
     refund(7)
     refund(7)
     with pytest.raises(ZeroDivisionError):
         refund(0)
 
 
-def test_prometheus_counts_each_kind_of_event_and_measures_records(
+def test_prometheus_counts_events_by_kind_and_measures_call_duration(
     refund: Callable[[int], None],
 ) -> None:
     registry = CollectorRegistry()
@@ -54,22 +54,24 @@ def test_prometheus_counts_each_kind_of_event_and_measures_records(
     assert registry.get_sample_value("saferetry_record_seconds_count", handler) == 1
 
 
-def test_opentelemetry_gets_the_same(refund: Callable[[int], None]) -> None:
+def test_opentelemetry_counts_events_by_kind_and_measures_call_duration(
+    refund: Callable[[int], None],
+) -> None:
     reader = InMemoryMetricReader()
     provider = MeterProvider([reader])
     metrics.to_opentelemetry(provider.get_meter("test"))
     deliver(refund)
     data: Any = reader.get_metrics_data()
-    found = {
+    points = {
         metric.name: metric.data.data_points
         for metric in data.resource_metrics[0].scope_metrics[0].metrics
     }
-    assert sorted(point.attributes["kind"] for point in found["saferetry.events"]) == [
+    assert sorted(point.attributes["kind"] for point in points["saferetry.events"]) == [
         "done",
         "failed",
         "skipped",
     ]
-    (took,) = found["saferetry.record"]
-    assert took.count == 1
-    assert took.explicit_bounds[0] == 0.005
+    (duration,) = points["saferetry.record"]
+    assert duration.count == 1
+    assert duration.explicit_bounds[0] == 0.005
     provider.shutdown()

@@ -1,4 +1,4 @@
-"""The settings: arguments, the environment, and one error for all bad values."""
+"""Settings from arguments and environment variables, and their validation."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from saferetry import MongoClient, Settings
 from saferetry.errors import ConfigurationError
 
 
-def test_all_bad_values_are_in_one_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_invalid_values_are_reported_in_one_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SAFERETRY_KEEP_DAYS", "a week")
     monkeypatch.setenv("SAFERETRY_DISABLED", "perhaps")
     with pytest.raises(ConfigurationError) as caught:
@@ -37,19 +37,19 @@ def test_all_bad_values_are_in_one_error(monkeypatch: pytest.MonkeyPatch) -> Non
         {"retry_ms": 2**31},
     ],
 )
-def test_a_bad_value_is_refused(given: dict[str, Any]) -> None:
+def test_invalid_value_is_rejected(given: dict[str, Any]) -> None:
     with pytest.raises(ConfigurationError, match=next(iter(given))):
         Settings(**given)
 
 
-def test_what_is_not_given_comes_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_omitted_setting_is_read_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SAFERETRY_RETRY_MS", "5000")
     monkeypatch.setenv("SAFERETRY_RECORD_MS", "7000")
     settings = Settings(record_ms=8_000)
     assert (settings.retry_ms, settings.record_ms, settings.keep_days) == (5_000, 8_000, 14)
 
 
-def test_a_mistyped_variable_is_told(
+def test_unknown_environment_variable_is_logged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("SAFERETRY_RETRYMS", "5000")
@@ -57,7 +57,9 @@ def test_a_mistyped_variable_is_told(
     assert "SAFERETRY_RETRYMS is no setting" in caplog.text
 
 
-def test_the_switch_works_whatever_else_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disabling_works_even_if_other_variables_are_invalid(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setenv("SAFERETRY_DISABLED", "1")
     monkeypatch.setenv("SAFERETRY_RETRY_MS", "soon")
     assert (Settings().disabled, Settings().retry_ms) == (True, 20_000)
@@ -78,7 +80,7 @@ def test_the_switch_works_whatever_else_is_wrong(monkeypatch: pytest.MonkeyPatch
         ("mongodb://a/", {"timeoutMS": 3000}, None),
     ],
 )
-def test_a_client_without_socket_timeout_gets_the_one_of_the_settings(
+def test_socket_timeout_setting_applies_only_if_the_client_has_no_timeout(
     uri: str, options: dict[str, Any], seconds: float | None
 ) -> None:
     settings = Settings(socket_timeout_ms=7_000)

@@ -1,1 +1,1 @@
-"""Libraries over PyMongo and around handlers, each through lost replies and second deliveries."""
+"""Third-party libraries and frameworks, tested with lost replies and duplicate deliveries."""

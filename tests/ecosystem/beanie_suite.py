@@ -1,4 +1,7 @@
-"""The tests of a library over PyMongo, with the driver's clients and with ours: `python -m tests.ecosystem.beanie_suite CHECKOUT`."""
+"""Run Beanie's test suite with PyMongo's clients and with saferetry's, and compare the results.
+
+Usage: `python -m tests.ecosystem.beanie_suite CHECKOUT`
+"""
 
 from __future__ import annotations
 
@@ -8,39 +11,40 @@ from pathlib import Path
 
 from tests.driver_suite.comparison import PLAIN, REPOSITORY, run_suite
 
-Ends = dict[str, bool]  # by test id: whether it passed; what was skipped is not there
+# Maps a test id to whether it passed. Skipped tests are omitted.
+Results = dict[str, bool]
 
 
 def main() -> int:
-    """Return 0 if tests have passed, and each ends the same with both."""
+    """Return 0 if some tests passed and every test had the same result with both clients."""
     suite = Path(sys.argv[1]).resolve()
-    plain, ours = run_with_both(suite, ["tests"])
-    different = differing(plain, ours)
+    plain, wrapped = run_with_both(suite, ["tests"])
+    different = differing(plain, wrapped)
     if different:
-        print(f"{len(different)} differ; once more, since some tests are in a hurry:")
+        print(f"{len(different)} differ; running them again, as some are timing-sensitive:")
         different = differing(*run_with_both(suite, different))
     for test in different:
         print(f"DIFFERENT {test}")
     return 0 if any(plain.values()) and not different else 1
 
 
-def run_with_both(suite: Path, tests: Collection[str]) -> tuple[Ends, Ends]:
-    """Run tests with the driver's clients, then with ours."""
+def run_with_both(suite: Path, tests: Collection[str]) -> tuple[Results, Results]:
+    """Run the tests with PyMongo's clients, then with saferetry's."""
     return run(suite, tests, PLAIN, "PyMongo"), run(suite, tests, "default", "saferetry")
 
 
-def run(suite: Path, tests: Collection[str], mode: str, clients: str) -> Ends:
-    """Run tests with one kind of clients, and say how many passed."""
+def run(suite: Path, tests: Collection[str], mode: str, clients: str) -> Results:
+    """Run the tests with one kind of client and print how many passed."""
     log = REPOSITORY / ".out" / f"{suite.name}-{mode}.log"
-    ends = {test: not error for test, error in run_suite(suite, tests, mode, log).items()}
-    passed = sum(ends.values())
-    print(f"{clients}: {passed} passed, {len(ends) - passed} failed: see {log}", flush=True)
-    return ends
+    results = {test: not error for test, error in run_suite(suite, tests, mode, log).items()}
+    passed = sum(results.values())
+    print(f"{clients}: {passed} passed, {len(results) - passed} failed: see {log}", flush=True)
+    return results
 
 
-def differing(plain: Ends, ours: Ends) -> list[str]:
-    """Return the tests that end differently."""
-    return [test for test in plain | ours if plain.get(test) != ours.get(test)]
+def differing(plain: Results, wrapped: Results) -> list[str]:
+    """Return the ids of the tests whose results differ."""
+    return [test for test in plain | wrapped if plain.get(test) != wrapped.get(test)]
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A database of a shop, behind a network that loses replies."""
+"""A database behind a proxy that can drop replies."""
 
 from __future__ import annotations
 
@@ -15,25 +15,26 @@ __all__ = ["short_heartbeats"]
 
 
 class Shop:
-    """What a library is given, and what it leaves.
+    """The database that a library under test writes to.
 
     Attributes:
-        uri: of the database, with the options of a service.
-        db: the same by a plain client, without faults.
+        uri: The connection string through the proxy, with options typical of a service.
+        db: The same database through a plain PyMongo client that no fault affects.
     """
 
     def __init__(self, proxy: Proxy, admin: RawClient, database: str) -> None:
-        self._proxy, self.db = proxy, admin[database]
+        self._proxy = proxy
+        self.db = admin[database]
         self.uri = proxy.uri(
             database, heartbeatFrequencyMS=500, serverMonitoringMode="poll", socketTimeoutMS=5_000
         )
 
-    def lose(self, command: str = "commitTransaction") -> None:
-        """Lose the replies to the next commands of this name, one more than the driver tries by itself."""
+    def lose_replies(self, command: str = "commitTransaction") -> None:
+        """Drop the next two replies to this command, one more than PyMongo's own retry covers."""
         self._proxy.arm(command=command, times=2)
 
-    def all_lost(self) -> bool:
-        """Tell whether that has happened."""
+    def replies_were_lost(self) -> bool:
+        """Return whether the proxy has dropped both replies that `lose_replies` asked for."""
         return self._proxy.hits == 2
 
     def orders(self, *fields: str) -> list[Any]:

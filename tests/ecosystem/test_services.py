@@ -1,4 +1,4 @@
-"""Whatever calls a handler, and however often: its effects are there once, although the replies to its commits are lost."""
+"""Handlers called by frameworks take effect once despite duplicates and lost commit replies."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ from tests.ecosystem.conftest import Shop
 from tests.support import eventually, random_name
 from tests.support.broker import Broker
 
-ONCE = [["book"]]
+ONE_ORDER = [["book"]]
 
 
 @pytest.fixture
 def billing(shop: Shop) -> Iterator[App]:
-    """A service, whose next commit loses its reply."""
+    """An app whose client connects through the shop's proxy."""
     with MongoClient[Any](shop.uri) as client:
         yield App(random_name("billing"), client)
 
 
-def test_flask_answers_a_repeated_request_as_it_did_the_first(shop: Shop, billing: App) -> None:
+def test_flask_returns_the_stored_result_for_a_repeated_request(shop: Shop, billing: App) -> None:
     web = flask.Flask("shop")
 
     @billing.once(key="request")
@@ -52,18 +52,18 @@ def test_flask_answers_a_repeated_request_as_it_did_the_first(shop: Shop, billin
             )
         }
 
-    shop.lose()
+    shop.lose_replies()
     browser = web.test_client()
-    answers = [
+    responses = [
         browser.post("/orders", json={"item": "book"}, headers={"Idempotency-Key": "k1"}).json
         for _ in range(2)
     ]
-    assert answers[0] == answers[1] == {"order": str(shop.db.orders.find_one({})["_id"])}  # type: ignore[index]
-    assert shop.all_lost()
-    assert shop.orders("item") == ONCE
+    assert responses[0] == responses[1] == {"order": str(shop.db.orders.find_one({})["_id"])}
+    assert shop.replies_were_lost()
+    assert shop.orders("item") == ONE_ORDER
 
 
-async def test_fastapi_does_so_with_a_client_of_its_lifespan(shop: Shop) -> None:
+async def test_fastapi_returns_the_stored_result_with_a_lifespan_client(shop: Shop) -> None:
     billing = App(random_name("billing"))
 
     @asynccontextmanager
@@ -85,35 +85,35 @@ async def test_fastapi_does_so_with_a_client_of_its_lifespan(shop: Shop) -> None
     async def orders(item: str, idempotency_key: Annotated[str, fastapi.Header()]) -> str:
         return await place(f"alice/{idempotency_key}", item)
 
-    shop.lose()
+    shop.lose_replies()
     browser = httpx.AsyncClient(
         transport=httpx.ASGITransport(web),
         base_url="http://shop",
         headers={"Idempotency-Key": "k1"},
     )
     async with web.router.lifespan_context(web), browser:
-        answers = [(await browser.post("/orders/book")).json() for _ in range(2)]
-    assert answers[0] == answers[1] == str(shop.db.orders.find_one({})["_id"])  # type: ignore[index]
-    assert shop.all_lost()
-    assert shop.orders("item") == ONCE
+        responses = [(await browser.post("/orders/book")).json() for _ in range(2)]
+    assert responses[0] == responses[1] == str(shop.db.orders.find_one({})["_id"])
+    assert shop.replies_were_lost()
+    assert shop.orders("item") == ONE_ORDER
 
 
-def test_celery_may_deliver_a_task_twice(shop: Shop, billing: App) -> None:
+def test_celery_task_delivered_twice_takes_effect_once(shop: Shop, billing: App) -> None:
     queue = celery.Celery(
         "shop", broker="memory://", backend="cache+memory://", set_as_current=False
     )
 
-    @queue.task(name="place")  # type: ignore[untyped-decorator]  # Celery has no types
+    @queue.task(name="place")
     @billing.once(key="order_id")
     def place(order_id: int, item: str) -> int:
         billing.client.get_default_database().orders.insert_one({"item": item})
         return order_id
 
-    shop.lose()
+    shop.lose_replies()
     with start_worker(queue, perform_ping_check=False):
         assert [place.delay(7, "book").get(timeout=20) for _ in range(2)] == [7, 7]
-    assert shop.all_lost()
-    assert shop.orders("item") == ONCE
+    assert shop.replies_were_lost()
+    assert shop.orders("item") == ONE_ORDER
 
 
 nightly = App(random_name("nightly"))
@@ -121,32 +121,32 @@ nightly = App(random_name("nightly"))
 
 @nightly.once(key="day")
 def close_day(day: str) -> None:
-    """Stand where a scheduler finds it again by its name."""
+    """Insert an order. Defined at module level so that APScheduler can import it by name."""
     nightly.client.get_default_database().orders.insert_one({"item": "book"})
 
 
-def test_apscheduler_may_fire_a_job_twice(shop: Shop, billing: App) -> None:
+def test_apscheduler_job_fired_twice_takes_effect_once(shop: Shop, billing: App) -> None:
     nightly.client = billing.client
     scheduler = BackgroundScheduler(timezone=dt.UTC)
     scheduler.add_jobstore(MongoDBJobStore(shop.db.name, "jobs", billing.client))
     fired: list[Any] = []
     scheduler.add_listener(fired.append, EVENT_JOB_EXECUTED | EVENT_JOB_ERROR)
     scheduler.start()
-    shop.lose("insert")
+    shop.lose_replies("insert")
     scheduler.add_job(close_day, "interval", ["Monday"], id="close", days=1, next_run_time=None)
-    assert shop.all_lost()
-    shop.lose()
+    assert shop.replies_were_lost()
+    shop.lose_replies()
     for count in (1, 2):
         scheduler.modify_job("close", next_run_time=dt.datetime.now(dt.UTC))
-        eventually(lambda count=count: len(fired) == count)  # type: ignore[misc]
+        eventually(lambda count=count: len(fired) == count)
     scheduler.shutdown()
     assert [event.exception for event in fired] == [None, None]
-    assert shop.all_lost()
-    assert shop.orders("item") == ONCE
+    assert shop.replies_were_lost()
+    assert shop.orders("item") == ONE_ORDER
 
 
-async def test_two_consumers_of_faststream_may_read_the_same_message(shop: Shop) -> None:
-    done = []
+async def test_faststream_message_read_by_two_consumers_takes_effect_once(shop: Shop) -> None:
+    handled = []
     async with AsyncMongoClient[Any](shop.uri) as client:
         billing = App(random_name("billing"), client)
 
@@ -158,19 +158,19 @@ async def test_two_consumers_of_faststream_may_read_the_same_message(shop: Shop)
 
         async def on_order(_body: Any, message: KafkaMessage) -> None:
             await place(message.raw_message)
-            done.append(message)
+            handled.append(message)
 
         with Broker() as kafka:
             kafka.create_topic("orders")
             kafka.produce("orders", b"book")
-            shop.lose()
-            joins_soon: Any = {"session.timeout.ms": 2_000, "heartbeat.interval.ms": 500}
-            stream = KafkaBroker(kafka.address, config=joins_soon, logger=None)
+            shop.lose_replies()
+            fast_join: Any = {"session.timeout.ms": 2_000, "heartbeat.interval.ms": 500}
+            stream = KafkaBroker(kafka.address, config=fast_join, logger=None)
             for group in ("a", "b"):
                 stream.subscriber("orders", group_id=group, auto_offset_reset="earliest")(on_order)
             async with asyncio.timeout(20), stream:
                 await stream.start()
-                while len(done) < 2:
+                while len(handled) < 2:
                     await asyncio.sleep(0.01)
-    assert shop.all_lost()
-    assert shop.orders("item") == ONCE
+    assert shop.replies_were_lost()
+    assert shop.orders("item") == ONE_ORDER

@@ -1,4 +1,4 @@
-"""OpenTelemetry's instrumentation of PyMongo sees each attempt, and nothing of what a record is about."""
+"""OpenTelemetry's PyMongo instrumentation sees every attempt but never the idempotency key."""
 
 from __future__ import annotations
 
@@ -20,8 +20,9 @@ CARD = "4929-0000-1111-2222"
 
 @pytest.fixture
 def spans() -> Iterator[InMemorySpanExporter]:
-    """What is exported of all clients that are made meanwhile."""
-    spans, provider = InMemorySpanExporter(), TracerProvider()
+    """Collect the spans of all clients created during the test."""
+    spans = InMemorySpanExporter()
+    provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(spans))
     PymongoInstrumentor().instrument(tracer_provider=provider)
     yield spans
@@ -29,14 +30,14 @@ def spans() -> Iterator[InMemorySpanExporter]:
     provider.shutdown()
 
 
-def told(spans: InMemorySpanExporter) -> list[tuple[str, bool]]:
-    """Return each command, and whether it went well."""
+def traced_commands(spans: InMemorySpanExporter) -> list[tuple[str, bool]]:
+    """Return the command name of each finished span and whether it succeeded."""
     return [
         (span.name.rpartition(".")[2], span.status.is_ok) for span in spans.get_finished_spans()
     ]
 
 
-def test_each_attempt_is_a_span_and_none_shows_the_key(
+def test_each_attempt_has_a_span_and_no_span_contains_the_idempotency_key(
     shop: Shop, spans: InMemorySpanExporter
 ) -> None:
     with MongoClient[Any](shop.uri) as client:
@@ -46,18 +47,19 @@ def test_each_attempt_is_a_span_and_none_shows_the_key(
         def pay(card: str) -> None:
             orders.insert_one({"item": "book", "card": card})
 
-        shop.lose("insert")
+        shop.lose_replies("insert")
         orders.insert_one({"item": "book"})
-        assert told(spans) == [("insert", False), ("insert", False), ("insert", True)]
+        assert traced_commands(spans) == [("insert", False), ("insert", False), ("insert", True)]
         spans.clear()
-        shop.lose()
+        shop.lose_replies()
         pay(CARD)
         pay(CARD)
-        attempts = [("commitTransaction", went_well) for went_well in (False, False, True)]
-        assert told(spans)[-5:] == [
+        attempts = [("commitTransaction", succeeded) for succeeded in (False, False, True)]
+        # The second call only looks up the idempotency record.
+        assert traced_commands(spans)[-5:] == [
             ("insert", True),
             *attempts,
             ("find", True),
-        ]  # the second call only looks it up
+        ]
     assert CARD not in "".join(span.to_json() for span in spans.get_finished_spans())
     assert shop.orders("item") == [["book"], ["book"]]

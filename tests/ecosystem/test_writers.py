@@ -1,4 +1,4 @@
-"""Libraries that write: with saferetry's client in place of PyMongo's, nothing is written twice, and nothing is lost."""
+"""ODMs and GridFS on a saferetry client neither duplicate nor lose writes."""
 
 from __future__ import annotations
 
@@ -18,23 +18,23 @@ from tests.support import random_name
 from tests.support.driving import done
 
 FILE = bytes(range(256)) * 1_200  # two chunks
-Opened = tuple[
-    Any, Callable[[], Any], Callable[[], Any]
-]  # a client, a piece of work, and what it leaves if done once
+# A client, a function that writes, and a check that the writes were applied exactly once.
+Scenario = tuple[Any, Callable[[], Any], Callable[[], Any]]
 
 
-class Order(mongoengine.Document):  # type: ignore[misc]  # mongoengine has no types
+class Order(mongoengine.Document):
     item = mongoengine.StringField(unique=True)
     left = mongoengine.IntField(default=10)
-    meta = {"collection": "orders"}  # noqa: RUF012 - mongoengine's way
+    meta = {"collection": "orders"}  # noqa: RUF012 - mongoengine's convention
 
 
 @asynccontextmanager
-async def with_mongoengine(shop: Shop) -> AsyncIterator[Opened]:
+async def with_mongoengine(shop: Shop) -> AsyncIterator[Scenario]:
     client = mongoengine.connect(
         host=shop.uri, mongo_client_class=MongoClient, uuidRepresentation="standard"
     )
-    Order.ensure_indexes()  # not in a transaction
+    # Create the indexes now, because a handler's transaction cannot.
+    Order.ensure_indexes()
 
     def work() -> None:
         order = Order(item="book").save()
@@ -55,7 +55,7 @@ class Parcel(beanie.Document):
 
 
 @asynccontextmanager
-async def with_beanie(shop: Shop) -> AsyncIterator[Opened]:
+async def with_beanie(shop: Shop) -> AsyncIterator[Scenario]:
     async with AsyncMongoClient[Any](shop.uri) as client:
         await beanie.init_beanie(database=client.get_default_database(), document_models=[Parcel])
 
@@ -71,27 +71,26 @@ async def with_beanie(shop: Shop) -> AsyncIterator[Opened]:
 
 
 @asynccontextmanager
-async def with_gridfs(shop: Shop) -> AsyncIterator[Opened]:
+async def with_gridfs(shop: Shop) -> AsyncIterator[Scenario]:
     with MongoClient[Any](shop.uri) as client:
         files = gridfs.GridFSBucket(client.get_default_database())
-        files.upload_from_stream(
-            "first", b"x"
-        )  # the first one makes the indexes: not in a transaction
+        # The first upload creates the indexes, which a handler's transaction cannot do.
+        files.upload_from_stream("first", b"x")
 
         def work() -> None:
             files.rename(files.upload_from_stream("report", FILE), "renamed")
 
-        def is_right() -> bool:
+        def applied_once() -> bool:
             return (
                 files.open_download_stream_by_name("renamed").read() == FILE
                 and shop.db.fs.chunks.count_documents({}) == 3
             )
 
-        yield client, work, is_right
+        yield client, work, applied_once
 
 
 @asynccontextmanager
-async def with_async_gridfs(shop: Shop) -> AsyncIterator[Opened]:
+async def with_async_gridfs(shop: Shop) -> AsyncIterator[Scenario]:
     async with AsyncMongoClient[Any](shop.uri) as client:
         files = gridfs.AsyncGridFS(client.get_default_database())
         await files.put(b"x")
@@ -120,39 +119,39 @@ LIBRARIES = {
     ("library", "command"),
     [(library, name) for library, names in LIBRARIES.items() for name in names],
 )
-async def test_a_write_whose_reply_is_lost_happens_once(
+async def test_write_with_lost_replies_is_applied_once(
     shop: Shop, library: Any, command: str
 ) -> None:
-    async with library(shop) as (_, work, is_right):
-        shop.lose(command)
+    async with library(shop) as (_, work, applied_once):
+        shop.lose_replies(command)
         await done(work())
-        assert shop.all_lost()
-        assert is_right()
+        assert shop.replies_were_lost()
+        assert applied_once()
 
 
 @pytest.mark.parametrize("library", LIBRARIES)
-async def test_a_record_that_lost_replies_and_is_delivered_again_is_done_once(
+async def test_redelivered_call_with_lost_commit_replies_takes_effect_once(
     shop: Shop, library: Any
 ) -> None:
-    async with library(shop) as (client, work, is_right):
+    async with library(shop) as (client, work, applied_once):
         if isinstance(client, AsyncMongoClient):
 
             async def handle(order_id: int) -> None:
                 await work()
         else:
 
-            def handle(order_id: int) -> None:  # type: ignore[misc]
+            def handle(order_id: int) -> None:
                 work()
 
         handler = App(random_name("app"), client).once(key="order_id")(handle)
-        shop.lose()
+        shop.lose_replies()
         for _ in range(2):
             await done(handler(7))
-        assert shop.all_lost()
-        assert is_right()
+        assert shop.replies_were_lost()
+        assert applied_once()
 
 
-async def test_mongoengines_error_for_duplicates_can_be_passed_over(shop: Shop) -> None:
+async def test_handler_can_suppress_mongoengine_not_unique_error(shop: Shop) -> None:
     async with with_mongoengine(shop) as (client, _, _):
 
         @App(random_name("app"), client).once(key="order_id")

@@ -1,4 +1,4 @@
-"""An app on a server and one in memory: what users test with must do what their users get."""
+"""One app on a real server and one on a mock client, so that tests can compare the two."""
 
 from __future__ import annotations
 
@@ -19,11 +19,14 @@ class Shop:
     """An app and the database that its handlers write to."""
 
     def __init__(self, api: Api, client: Any, database: str) -> None:
-        self.api, self.client, self.db, self.executions = api, client, client[database], 0
+        self.api = api
+        self.client = client
+        self.db = client[database]
+        self.attempts = 0
         self.app = App(random_name("app"), client, database=database)
 
     def once(self, **options: Any) -> Callable[[Work], Callable[..., Any]]:
-        """Decorate a coroutine function as a handler for this half of PyMongo; its parameter `key` is the key."""
+        """Turn a coroutine function into a sync or async handler keyed by its `key` parameter."""
         return lambda work: self.app.once(key="key", **options)(self.api.function(work))
 
 

@@ -1,4 +1,4 @@
-"""`deliver_twice` finds what takes effect more than once; `lose_reply` loses replies of a real server."""
+"""`deliver_twice` detects repeated side effects; `lose_reply` drops a real server's replies."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.driving import done
 from tests.testing.conftest import Shop
 
 
-async def test_a_handler_that_takes_effect_once_returns_its_result(
+async def test_deliver_twice_returns_the_result_of_an_idempotent_handler(
     in_memory: Shop, on_server: Shop
 ) -> None:
     for shop in (in_memory, on_server):
@@ -27,7 +27,7 @@ async def test_a_handler_that_takes_effect_once_returns_its_result(
         @shop.once()
         async def handle(key: str, lines: list[int]) -> str:
             while lines:
-                await done(shop.db.c.insert_one({"_id": lines.pop()}))  # noqa: B023 - called in this round
+                await done(shop.db.c.insert_one({"_id": lines.pop()}))  # noqa: B023 - called in this iteration
             return "paid"
 
         assert await done(deliver_twice(handle, "k", lines=[1, 2])) == "paid"
@@ -36,7 +36,7 @@ async def test_a_handler_that_takes_effect_once_returns_its_result(
             await done(deliver_twice(handle, "k", lines=[1, 2]))
 
 
-async def test_what_another_client_writes_in_a_thread_is_found(
+async def test_deliver_twice_detects_a_write_by_another_client_in_a_thread(
     on_server: Shop, admin: RawClient
 ) -> None:
     @on_server.once()
@@ -49,7 +49,7 @@ async def test_what_another_client_writes_in_a_thread_is_found(
         await done(deliver_twice(handle, "k"))
 
 
-def test_what_a_thread_writes_without_the_context_is_found_in_memory_too() -> None:
+def test_deliver_twice_detects_a_mock_write_from_a_thread_without_the_context() -> None:
     client = MockClient()
 
     @App("threads", client).once(key="key")
@@ -65,8 +65,9 @@ def test_what_a_thread_writes_without_the_context_is_found_in_memory_too() -> No
         deliver_twice(handle, "does not")
 
 
-def test_a_handler_that_remembers_what_it_has_written_is_found() -> None:
-    client, seen = MockClient(), set[str]()
+def test_deliver_twice_detects_a_handler_that_keeps_state_between_attempts() -> None:
+    client = MockClient()
+    seen = set[str]()
 
     @App("memory", client).once(key="key")
     def handle(key: str, user: str) -> None:
@@ -79,7 +80,7 @@ def test_a_handler_that_remembers_what_it_has_written_is_found() -> None:
         deliver_twice(handle, "k", "ann")
 
 
-def test_a_key_that_is_another_each_time_is_found() -> None:
+def test_deliver_twice_detects_an_unstable_idempotency_key() -> None:
     client = MockClient()
     handle = App("keys", client).once(key=lambda _: uuid.uuid4())(
         lambda _: client.test.c.insert_one({})
@@ -99,25 +100,28 @@ WRITES = [
 ]
 
 
-@pytest.mark.parametrize(("write", "found"), WRITES)
-async def test_a_write_without_a_reply_is_made_once(
-    on_server: Shop, admin: RawClient, write: Any, found: list[Any]
+@pytest.mark.parametrize(("write", "expected"), WRITES)
+async def test_write_under_lose_reply_is_applied_once(
+    on_server: Shop, admin: RawClient, write: Any, expected: list[Any]
 ) -> None:
     @on_server.once()
     async def handle(key: str) -> None:
-        on_server.executions += 1
+        on_server.attempts += 1
         await done(on_server.db.c.find_one({}))
         await done(on_server.db.c.update_one({}, {"$inc": {"n": 1}}))
 
-    real = admin[on_server.db.name].c
-    real.insert_one({"n": 0})
+    direct = admin[on_server.db.name].c
+    direct.insert_one({"n": 0})
     with lose_reply(on_server.client):
         await done(write(on_server.db, handle))
-    assert [document.get("n") for document in real.find()] == found
-    assert on_server.executions <= 1  # it is the commit whose reply is lost
+    assert [document.get("n") for document in direct.find()] == expected
+    # The lost reply is the commit's, so the handler does not run again.
+    assert on_server.attempts <= 1
 
 
-async def test_the_replies_are_really_lost(on_server: Shop, mongod: Any) -> None:
+async def test_lose_reply_drops_replies_and_fails_if_there_was_no_write(
+    on_server: Shop, mongod: Any
+) -> None:
     plain = on_server.api.plain_client(mongod.uri)
     with pytest.raises(AutoReconnect), lose_reply(plain):
         await done(plain[on_server.db.name].c.insert_one({}))

@@ -1,4 +1,4 @@
-"""`MockClient` does with a handler what a server does; for plain calls it is mongomock that takes PyMongo's arguments."""
+"""`MockClient` runs handlers as a server does, and adapts mongomock to PyMongo's arguments."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ async def fail(shop: Shop) -> Any:
     raise LookupError
 
 
-async def fail_for_now(shop: Shop) -> Any:
+async def fail_transiently(shop: Shop) -> Any:
     await order(shop)
-    if shop.executions < 3:
+    if shop.attempts < 3:
         raise TimeoutError
 
 
-async def live_with_a_duplicate(shop: Shop) -> Any:
+async def catch_duplicate_key(shop: Shop) -> Any:
     try:
         await done(shop.db.c.insert_one({"_id": 0}))
     except DuplicateKeyError:
@@ -58,7 +58,7 @@ async def swallow_an_error(shop: Shop) -> Any:
         return "fine"
 
 
-async def make_an_index(shop: Shop) -> Any:
+async def create_index(shop: Shop) -> Any:
     await order(shop)
     await done(shop.db.c.create_index("n"))
 
@@ -68,7 +68,7 @@ async def return_an_object(shop: Shop) -> Any:
     return object()
 
 
-async def call_another(shop: Shop, last: str = "b") -> Any:
+async def call_nested_handler(shop: Shop, last: str = "b") -> Any:
     @shop.once(name="inner")
     async def inner(key: str) -> Any:
         await done(shop.db.c.insert_one({"inner": key}))
@@ -77,21 +77,25 @@ async def call_another(shop: Shop, last: str = "b") -> Any:
     try:
         return [await done(inner("a")), await done(inner("a")), await done(inner(last))]
     except LookupError:
-        return "half of it"
+        return "partly done"
 
 
-async def call_another_that_fails(shop: Shop) -> Any:
-    return await call_another(shop, "c")
+async def call_failing_nested_handler(shop: Shop) -> Any:
+    return await call_nested_handler(shop, "c")
 
 
-async def what_comes_of_it(shop: Shop, work: Any, *, is_handled: bool) -> list[Any]:
-    """Deliver a record twice, then other work under its key; return the ends and what is in the database."""
+async def observe_outcomes(shop: Shop, work: Any, *, is_handled: bool) -> list[Any]:
+    """Call a handler twice, then reuse its idempotency key with different arguments.
+
+    Returns:
+        The outcome of each call, followed by the contents of the database.
+    """
 
     async def handle(key: str, amount: int) -> Any:
-        shop.executions += 1
+        shop.attempts += 1
         return await work(shop)
 
-    async def deal_with(failure: Any) -> None:
+    async def on_failure(failure: Any) -> None:
         if not isinstance(failure.exception, LookupError):
             await done(
                 shop.db.failures.insert_one(
@@ -101,37 +105,48 @@ async def what_comes_of_it(shop: Shop, work: Any, *, is_handled: bool) -> list[A
 
     await done(shop.db.c.insert_one({"_id": 0, "left": 10}))
     handler = shop.once(
-        retry_on=TimeoutError, on_failure=shop.api.function(deal_with) if is_handled else None
+        retry_on=TimeoutError, on_failure=shop.api.function(on_failure) if is_handled else None
     )(handle)
-    ends: list[Any] = []
+    outcomes: list[Any] = []
     for amount in (0, 0, 5):
         try:
-            ends.append(await done(handler("k", amount)))
-        except Exception as exc:  # noqa: BLE001 - compared
-            ends.append(type(exc))
+            outcomes.append(await done(handler("k", amount)))
+        except Exception as exc:  # noqa: BLE001 - the error type is part of the outcome
+            outcomes.append(type(exc))
     for name in ("c", "other", "failures"):
-        found = await done(shop.db[name].find({}, {"_id": 0}).to_list())
-        ends.append(sorted(map(repr, found)))
-    entries = await done(shop.db.saferetry_records.find().to_list())
+        documents = await done(shop.db[name].find({}, {"_id": 0}).to_list())
+        outcomes.append(sorted(map(repr, documents)))
+    records = await done(shop.db.saferetry_records.find().to_list())
     return [
-        *ends,
-        [(entry["_id"]["handler"], entry["_id"]["key"], entry["arguments"]) for entry in entries],
+        *outcomes,
+        [
+            (record["_id"]["handler"], record["_id"]["key"], record["arguments"])
+            for record in records
+        ],
     ]
 
 
-WORK = [
-    order, change_nothing, fail, fail_for_now, live_with_a_duplicate, swallow_an_error, make_an_index, return_an_object,
-    call_another, call_another_that_fails,
-]  # fmt: skip
+HANDLER_BODIES = [
+    order,
+    change_nothing,
+    fail,
+    fail_transiently,
+    catch_duplicate_key,
+    swallow_an_error,
+    create_index,
+    return_an_object,
+    call_nested_handler,
+    call_failing_nested_handler,
+]
 
 
 @pytest.mark.parametrize("is_handled", [False, True])
-@pytest.mark.parametrize("work", WORK)
-async def test_a_handler_ends_in_memory_as_on_a_server(
+@pytest.mark.parametrize("work", HANDLER_BODIES)
+async def test_handler_has_the_same_outcome_in_memory_and_on_a_server(
     in_memory: Shop, on_server: Shop, work: Any, is_handled: bool
 ) -> None:
-    expected = await what_comes_of_it(on_server, work, is_handled=is_handled)
-    assert await what_comes_of_it(in_memory, work, is_handled=is_handled) == expected
+    expected = await observe_outcomes(on_server, work, is_handled=is_handled)
+    assert await observe_outcomes(in_memory, work, is_handled=is_handled) == expected
 
 
 CALLS = [
@@ -160,18 +175,18 @@ CALLS = [
 ]
 
 
-@pytest.mark.parametrize(("call", "found"), CALLS)
-async def test_arguments_that_mongomock_refuses_are_left_out(
-    in_memory: Shop, call: Any, found: list[Any]
+@pytest.mark.parametrize(("call", "expected_ids"), CALLS)
+async def test_arguments_that_mongomock_rejects_are_ignored(
+    in_memory: Shop, call: Any, expected_ids: list[Any]
 ) -> None:
     await done(in_memory.db.c.insert_one({"_id": 1}))
     await done(call(in_memory.db.with_options(write_concern=WriteConcern("majority")).c))
     assert [
         document["_id"] for document in await done(in_memory.db.c.find(comment="x").to_list())
-    ] == found
+    ] == expected_ids
 
 
-def test_it_is_taken_for_a_client_of_saferetrys() -> None:
+def test_mock_client_is_an_instance_of_the_saferetry_client() -> None:
     with MockClient() as client:
         assert isinstance(client, MongoClient)
         assert client.shop.client is client
@@ -181,7 +196,7 @@ def test_it_is_taken_for_a_client_of_saferetrys() -> None:
         )
 
 
-async def test_cursors_of_the_asynchronous_one_are_read_as_pymongos_are() -> None:
+async def test_async_mock_cursors_behave_as_in_pymongo() -> None:
     async with AsyncMockClient() as client:
         await client.shop.c.insert_many([{"_id": number} for number in range(4)])
         cursor = client.shop.c.find().sort("_id", -1).limit(3)
@@ -193,9 +208,9 @@ async def test_cursors_of_the_asynchronous_one_are_read_as_pymongos_are() -> Non
         assert [index["name"] async for index in await client.shop.c.list_indexes()] == ["_id_"]
 
 
-def test_it_takes_the_place_of_a_real_client_for_handlers_that_are_decorated_already() -> None:
+def test_mock_client_can_replace_the_client_after_handlers_are_decorated() -> None:
     with MongoClient[Any]("mongodb://127.0.0.1:1/shop", connect=False) as real:
-        app = App("takes-the-place", real)
+        app = App("replaced-client", real)
         handle = app.once(key="key")(lambda key: app.client.shop.c.insert_one({"key": key}))
         app.client = MockClient()
         handle("k")
@@ -203,14 +218,14 @@ def test_it_takes_the_place_of_a_real_client_for_handlers_that_are_decorated_alr
         assert app.client.shop.c.count_documents({}) == 1
 
 
-def test_a_handler_of_the_other_half_is_refused_at_once() -> None:
+def test_async_handler_on_a_sync_client_is_rejected_at_decoration() -> None:
     with pytest.raises(ConfigurationError, match="AsyncMongoClient"):
 
-        @App("other-half", MockClient()).once(key="key")
+        @App("sync-client", MockClient()).once(key="key")
         async def handle(key: str) -> None: ...
 
 
-async def test_records_at_the_same_time_are_each_done_once(in_memory: Shop) -> None:
+async def test_concurrent_calls_take_effect_once_per_key(in_memory: Shop) -> None:
     @in_memory.once()
     async def handle(key: int) -> None:
         before = await done(in_memory.db.c.find_one({"_id": 0})) or {"n": 0}
@@ -223,7 +238,7 @@ async def test_records_at_the_same_time_are_each_done_once(in_memory: Shop) -> N
     assert await done(in_memory.db.c.find_one({})) == {"_id": 0, "n": 5}
 
 
-def test_a_record_that_waits_for_one_in_a_thread_of_its_own_says_so() -> None:
+def test_waiting_for_a_handler_in_another_thread_reports_the_deadlock() -> None:
     app = App("waits", MockClient())
     app.client._saferetry = Settings(record_ms=5)
     inner = app.once(key="key", name="inner")(lambda key: None)

@@ -1,4 +1,4 @@
-"""Which errors lead to the same write again, which leave, and what is left as the driver has it."""
+"""Which errors are retried, which are raised, and which operations are left to PyMongo."""
 
 from __future__ import annotations
 
@@ -20,34 +20,35 @@ from pymongo.errors import (
     WTimeoutError,
 )
 
-from tests.client.conftest import Store, until_done
 from tests.support import Mongod, Proxy, Strike, eventually
 from tests.support.driving import Api, done
+from tests.support.store import Store, retry_in_caller
 
 INCREMENT = {"$inc": {"n": 1}}
-PASSING = [6, 89, 91, 189, 262, 9001, 10107, 11600, 11602, 13435, 13436]
-OVERLOADED = ["RetryableError", "RetryableWriteError", "SystemOverloadedError"]
-FINAL = {
-    13: "not allowed",
+TRANSIENT_CODES = [6, 89, 91, 189, 262, 9001, 10107, 11600, 11602, 13435, 13436]
+OVERLOAD_LABELS = ["RetryableError", "RetryableWriteError", "SystemOverloadedError"]
+PERMANENT_CODES = {
+    13: "unauthorized",
     112: "write conflict",
     11601: "interrupted",
-    16500: "R17 throttled",
-    301: "R62 Cosmos DB",
+    16500: "throttled",
+    301: "Cosmos DB",
 }
 
 
-@pytest.mark.parametrize("code", PASSING)
-async def test_an_error_that_passes_is_waited_out(store: Store, code: int) -> None:
+@pytest.mark.parametrize("code", TRANSIENT_CODES)
+async def test_transient_error_is_retried(store: Store, code: int) -> None:
     orders = store.orders()
-    with store.fail("update", "find", times=3, errorCode=code):  # the driver alone sends twice
+    # Fail three times, because PyMongo makes two attempts by itself.
+    with store.fail("update", "find", times=3, errorCode=code):
         await done(orders.update_one({"_id": 1}, INCREMENT))
     with store.fail("update", "find", times=3, errorCode=code):
         assert (await done(orders.find_one({"_id": 1})))["n"] == 1
     assert store.values() == [0, 1, 0]
 
 
-@pytest.mark.parametrize("code", FINAL, ids=FINAL.values())
-async def test_an_error_that_does_not_pass_leaves_after_one_send(store: Store, code: int) -> None:
+@pytest.mark.parametrize("code", PERMANENT_CODES, ids=PERMANENT_CODES.values())
+async def test_permanent_error_is_raised_after_one_attempt(store: Store, code: int) -> None:
     orders = store.orders()
     calls: tuple[Callable[[], Any], ...] = (
         lambda: orders.insert_many([{}]),
@@ -65,26 +66,26 @@ async def test_an_error_that_does_not_pass_leaves_after_one_send(store: Store, c
     assert store.values() == [0, 0, 0]
 
 
-async def test_R21_a_write_that_never_got_through_ends_with_an_error(store: Store) -> None:
+async def test_write_raises_when_the_retry_budget_is_exhausted(store: Store) -> None:
     with store.fail("insert", errorCode=10107), pytest.raises(AutoReconnect):
         await done(store.orders(retry_ms=100, socketTimeoutMS=100).insert_one({}))
     assert store.values() == [0, 0, 0]
 
 
-async def test_R76_a_majority_that_does_not_confirm_in_time_is_an_error_and_no_second_write(
+async def test_write_concern_timeout_is_raised_without_a_retry(
     store: Store,
 ) -> None:
-    late = {
+    wtimeout = {
         "code": 64,
         "errmsg": "waiting for replication timed out",
         "errInfo": {"wtimeout": True},
     }
-    with store.fail("update", times=1, writeConcernError=late), pytest.raises(WTimeoutError):
+    with store.fail("update", times=1, writeConcernError=wtimeout), pytest.raises(WTimeoutError):
         await done(store.orders().update_one({"_id": 1}, INCREMENT))
     assert (store.log.sends("update"), store.values()) == (1, [0, 1, 0])
 
 
-async def test_a_server_that_is_overloaded_is_asked_as_often_as_the_driver_asks(
+async def test_overloaded_server_gets_as_many_attempts_as_with_pymongo(
     store: Store,
 ) -> None:
     sends = []
@@ -92,7 +93,7 @@ async def test_a_server_that_is_overloaded_is_asked_as_often_as_the_driver_asks(
         for call in (partial(orders.insert_one, {}), orders.find_one):
             store.log.clear()
             with (
-                store.fail("insert", "find", errorCode=262, errorLabels=OVERLOADED),
+                store.fail("insert", "find", errorCode=262, errorLabels=OVERLOAD_LABELS),
                 pytest.raises(OperationFailure),
             ):
                 await done(call())
@@ -100,75 +101,77 @@ async def test_a_server_that_is_overloaded_is_asked_as_often_as_the_driver_asks(
     assert sends[:2] == sends[2:]
 
 
-@pytest.mark.parametrize("refusals", [1, 3, None])
-async def test_a_login_refused_after_a_lost_reply_says_nothing_about_the_write(
-    store: Store, login: dict[str, str], refusals: int | None
+@pytest.mark.parametrize("auth_failures", [1, 3, None])
+async def test_authentication_failure_after_a_lost_reply_does_not_hide_the_unknown_outcome(
+    store: Store, login: dict[str, str], auth_failures: int | None
 ) -> None:
-    orders = store.orders(**login, retry_ms=300, socketTimeoutMS=100 if refusals is None else 5_000)
+    orders = store.orders(
+        **login, retry_ms=300, socketTimeoutMS=100 if auth_failures is None else 5_000
+    )
     await done(orders.find_one())
     with ExitStack() as stack:
 
-        def refuse() -> None:
+        def fail_authentication() -> None:
             stack.enter_context(
-                store.fail("saslStart", "saslContinue", times=refusals, errorCode=18)
+                store.fail("saslStart", "saslContinue", times=auth_failures, errorCode=18)
             )
 
-        replies = iter([Strike("close", on_hit=refuse)])
+        faults = iter([Strike("close", on_hit=fail_authentication)])
         store.proxy.follow(
-            lambda command, _frame: next(replies, None) if command == "update" else None
+            lambda command, _frame: next(faults, None) if command == "update" else None
         )
-        if refusals:
+        if auth_failures:
             await done(orders.update_one({"_id": 1}, INCREMENT))
         else:
-            with pytest.raises(
-                AutoReconnect
-            ) as caught:  # not the refusal: a loop would take it for "not applied"
+            # Not the authentication error, which a caller's retry loop would read as "not applied".
+            with pytest.raises(AutoReconnect) as caught:
                 await done(orders.update_one({"_id": 1}, INCREMENT))
             assert "took effect once or not at all" in caught.value.__notes__[0]
     assert store.values() == [0, 1, 0]
 
 
-async def test_a_full_pool_is_an_error_after_the_time_that_the_user_gave(store: Store) -> None:
+async def test_exhausted_pool_raises_after_the_wait_queue_timeout(store: Store) -> None:
     orders = store.orders(maxPoolSize=1, waitQueueTimeoutMS=50)
-    ends: list[str] = []
+    outcomes: list[str] = []
 
     async def work(number: int) -> None:
         if number:
             while not store.running():
-                await store.pause(0.01)
-            ends.extend(await until_done(lambda: orders.insert_one({}), attempts=1))
+                await store.sleep(0.01)
+            outcomes.extend(await retry_in_caller(lambda: orders.insert_one({}), attempts=1))
         else:
             await done(orders.find_one({"$where": "sleep(500) || true"}))
 
     await store.api.at_once(work, 2)
-    assert ends == ["WaitQueueTimeoutError"]
+    assert outcomes == ["WaitQueueTimeoutError"]
 
 
-async def test_a_standalone_server_gets_each_write_once(
+async def test_write_to_a_standalone_server_is_not_retried(
     store: Store, standalone: Mongod, proxy: Callable[..., Proxy]
 ) -> None:
     network = proxy(command="insert", times=1, target_port=standalone.port)
     client = store.api.client(network.uri(), store.log)
-    assert await until_done(lambda: client.shop[store.name].insert_one({}), attempts=1) == [
-        "AutoReconnect"
-    ]
+    error_names = await retry_in_caller(lambda: client.shop[store.name].insert_one({}), attempts=1)
+    assert error_names == ["AutoReconnect"]
     assert await done(client.shop[store.name].count_documents({})) == 1
 
 
-async def test_a_refused_login_is_waited_out_only_after_one_that_worked(
+async def test_authentication_failure_is_retried_only_after_a_successful_login(
     store: Store, login: dict[str, str]
 ) -> None:
-    orders = store.orders(**login, maxIdleTimeMS=1)  # each call logs in anew
-    for errors in (["OperationFailure"], []):  # at first it is a wrong password
+    # Connections expire immediately, so each operation authenticates again.
+    orders = store.orders(**login, maxIdleTimeMS=1)
+    # Before the first successful login, the failure is treated as a wrong password.
+    for errors in (["OperationFailure"], []):
         with store.fail("saslStart", "saslContinue", times=1, errorCode=18):
-            assert await until_done(lambda: orders.insert_one({}), attempts=1) == errors
+            assert await retry_in_caller(lambda: orders.insert_one({}), attempts=1) == errors
         await done(orders.find_one())
-        await store.pause(0.01)
+        await store.sleep(0.01)
     assert store.log.sends("insert") == 1
 
 
 @pytest.mark.parametrize("lost", [1, 2, 4])
-async def test_the_network_error_leaves_when_the_client_is_closed_during_the_retries(
+async def test_closing_the_client_during_retries_raises_the_network_error(
     store: Store, lost: int
 ) -> None:
     client = store.client()
@@ -196,7 +199,7 @@ async def test_the_network_error_leaves_when_the_client_is_closed_during_the_ret
 async def in_session(
     collection: Any, call: Callable[[Any], Any], *, transaction: bool = False
 ) -> None:
-    """Make a call with a session of the user's."""
+    """Run `call` with an explicit session, optionally in a transaction."""
     session = collection.database.client.start_session()
     try:
         if transaction:
@@ -206,9 +209,9 @@ async def in_session(
         await done(session.end_session())
 
 
-LEFT_ALONE: dict[str, tuple[Callable[[Any], Any], dict[str, Any]]] = {
-    "R23 w:0": (lambda c: c.with_options(write_concern=WriteConcern(0)).insert_one({"_id": 1}), {}),
-    "a session of the user's": (
+OUTSIDE_THE_POLICY: dict[str, tuple[Callable[[Any], Any], dict[str, Any]]] = {
+    "w:0": (lambda c: c.with_options(write_concern=WriteConcern(0)).insert_one({"_id": 1}), {}),
+    "an explicit session": (
         lambda c: in_session(c, lambda session: c.insert_one({}, session=session)),
         {},
     ),
@@ -221,7 +224,7 @@ LEFT_ALONE: dict[str, tuple[Callable[[Any], Any], dict[str, Any]]] = {
     "db.command": (lambda c: c.database.command("count", c.name), {}),
     "$out": (lambda c: c.aggregate([{"$out": c.name + "_copy"}]), {}),
     "create_index": (lambda c: c.create_index("n"), {}),
-    "R62 retryWrites=false": (lambda c: c.insert_one({}), {"retryWrites": False}),
+    "retryWrites=false": (lambda c: c.insert_one({}), {"retryWrites": False}),
     "a bulk with retryWrites=false": (
         lambda c: c.bulk_write([InsertOne({})]),
         {"retryWrites": False},
@@ -230,63 +233,61 @@ LEFT_ALONE: dict[str, tuple[Callable[[Any], Any], dict[str, Any]]] = {
 }
 
 
-@pytest.mark.parametrize(("call", "options"), LEFT_ALONE.values(), ids=LEFT_ALONE)
-async def test_the_driver_alone_has(
+@pytest.mark.parametrize(("call", "options"), OUTSIDE_THE_POLICY.values(), ids=OUTSIDE_THE_POLICY)
+async def test_operation_outside_the_retry_policy_behaves_as_in_pymongo(
     store: Store, call: Callable[[Any], Any], options: dict[str, Any]
 ) -> None:
     store.proxy.follow(lambda _command, _frame: Strike("close"))
-    ends: list[Any] = []
+    outcomes: list[Any] = []
     for orders in (store.plain_orders(**options), store.orders(**options)):
         store.log.clear()
         try:
             await done(call(orders))
         except PyMongoError as exc:
-            ends.append(type(exc))
-        ends.append(
+            outcomes.append(type(exc))
+        outcomes.append(
             [
                 (name, "txnNumber" in command)
                 for name, command in zip(store.log.names(), store.log.commands(), strict=True)
             ]
         )
-    assert ends[: len(ends) // 2] == ends[len(ends) // 2 :]
+    assert outcomes[: len(outcomes) // 2] == outcomes[len(outcomes) // 2 :]
 
 
-@pytest.mark.parametrize("way", ["pymongo.timeout", "timeoutMS"])
-async def test_the_callers_time_is_kept(store: Store, way: str) -> None:
-    orders = store.orders(**({"timeoutMS": 500} if way == "timeoutMS" else {}))
+@pytest.mark.parametrize("source", ["pymongo.timeout", "timeoutMS"])
+async def test_client_side_operation_timeout_is_respected(store: Store, source: str) -> None:
+    orders = store.orders(**({"timeoutMS": 500} if source == "timeoutMS" else {}))
     await done(orders.find_one())
     store.proxy.arm(mode="silent")
-    began = time.monotonic()
+    started = time.monotonic()
     with (
         pytest.raises(PyMongoError) as caught,
-        pymongo.timeout(0.5 if way == "pymongo.timeout" else None),
+        pymongo.timeout(0.5 if source == "pymongo.timeout" else None),
     ):
         await done(orders.insert_one({}))
     assert caught.value.timeout
-    assert time.monotonic() - began < 3  # of 20
+    assert time.monotonic() - started < 3  # The retry budget is 20 seconds.
 
 
 @pytest.mark.parametrize("sends", [1, 3])
-async def test_the_session_of_an_interrupted_write_is_not_used_again(
-    store: Store, sends: int
-) -> None:
+async def test_session_of_an_interrupted_write_is_not_reused(store: Store, sends: int) -> None:
     orders = store.orders()
-    strikes = iter([Strike("close")] * (sends - 1) + [Strike("drop_reply", on_hit=store.interrupt)])
-    store.proxy.follow(lambda command, _frame: next(strikes, None) if command == "update" else None)
+    faults = iter([Strike("close")] * (sends - 1) + [Strike("drop_reply", on_hit=store.interrupt)])
+    store.proxy.follow(lambda command, _frame: next(faults, None) if command == "update" else None)
 
-    await store.interrupted(lambda: orders.update_one({"_id": 1}, INCREMENT))
+    await store.run_until_interrupted(lambda: orders.update_one({"_id": 1}, INCREMENT))
     await done(orders.update_one({"_id": 1}, INCREMENT))
     sessions = [command["lsid"]["id"] for command in store.log.commands("update")]
     assert sessions[-1] not in sessions[:-1]
     assert store.values() == [0, 2, 0]
 
 
-async def test_R53_R55_an_unknown_commit_is_the_users_to_repeat(store: Store) -> None:
+async def test_unknown_commit_result_is_left_to_the_caller_to_retry(store: Store) -> None:
     orders = store.orders()
     session = orders.database.client.start_session()
     await done(session.start_transaction())
     await done(orders.update_one({"_id": 1}, INCREMENT, session=session))
-    store.lose("commitTransaction", times=2)
+    store.lose_replies("commitTransaction", times=2)
     with pytest.raises(ConnectionFailure) as caught:
         await done(session.commit_transaction())
     assert caught.value.has_error_label("UnknownTransactionCommitResult")
@@ -296,8 +297,8 @@ async def test_R53_R55_an_unknown_commit_is_the_users_to_repeat(store: Store) ->
     assert not any("maxTimeMS" in command for command in store.log.commands())
 
 
-async def test_a_connection_from_before_the_replica_set_was_initiated_is_replaced(api: Api) -> None:
-    """PyMongo takes such a server for a member whose connections know no sessions."""
+async def test_connection_opened_before_replica_set_initiation_is_replaced(api: Api) -> None:
+    """PyMongo sees a replica set member whose pooled connections do not support sessions."""
     with Mongod(initiate=False) as mongod, mongod.direct() as admin:
         client = api.client(f"mongodb://127.0.0.1:{mongod.port}/?directConnection=true")
         await done(client.admin.command("ping"))
@@ -308,7 +309,7 @@ async def test_a_connection_from_before_the_replica_set_was_initiated_is_replace
         await done(client.close())
 
 
-async def test_a_timeout_of_0_lifts_the_clients_own(store: Store) -> None:
+async def test_timeout_of_zero_overrides_the_client_timeout(store: Store) -> None:
     orders = store.orders(timeoutMS=200)
     await done(orders.find_one())
     store.proxy.arm(command="update", mode="delay_reply", delay=0.4)

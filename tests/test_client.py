@@ -1,4 +1,4 @@
-"""What people do with PyMongo's client works with ours, with the same end."""
+"""The saferetry clients are drop-in replacements for PyMongo's."""
 
 from __future__ import annotations
 
@@ -16,24 +16,26 @@ from pymongo.errors import AutoReconnect, CursorNotFound, InvalidOperation
 
 import saferetry
 from saferetry import Settings, events
-from tests.client.conftest import Store, until_done
 from tests.support import Mongod
-from tests.support.driving import Api, done
+from tests.support.driving import Api, api, done, short_heartbeats
+from tests.support.store import Store, retry_in_caller, short_backoff, store
 
-NOWHERE = "mongodb://127.0.0.1:1/shop"
+__all__ = ["api", "short_backoff", "short_heartbeats", "store"]
+
+UNREACHABLE_URI = "mongodb://127.0.0.1:1/shop"
 
 
-async def test_a_subclass_decides_which_database_is_meant(
+async def test_subclass_can_override_database_lookup(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ours = saferetry.AsyncMongoClient if store.api.is_async else saferetry.MongoClient
+    client_class = saferetry.AsyncMongoClient if store.api.is_async else saferetry.MongoClient
 
-    class OneTenant(ours):  # type: ignore[misc, valid-type]  # either
+    class OneTenant(client_class):
         def __getitem__(self, name: str) -> Any:
             return super().__getitem__("tenant_" + name)
 
-    monkeypatch.setattr(saferetry, ours.__name__, OneTenant)
-    store.lose("insert", "update")
+    monkeypatch.setattr(saferetry, client_class.__name__, OneTenant)
+    store.lose_replies("insert", "update")
     orders = store.client()["shop"][store.name]
     await done(orders.insert_one({"_id": 1, "n": 0}))
     await done(orders.update_one({"_id": 1}, {"$inc": {"n": 1}}))
@@ -41,39 +43,41 @@ async def test_a_subclass_decides_which_database_is_meant(
     assert store.values() == [0, 0, 0]
 
 
-async def test_a_patched_method_of_a_collection_is_the_one_that_is_called(store: Store) -> None:
+async def test_patched_collection_method_is_called(store: Store) -> None:
     orders = store.orders()
     with mock.patch.object(type(orders), "insert_one", return_value="patched") as patched:
         assert await done(orders.insert_one({})) == "patched"
     assert (patched.call_count, store.log.names()) == (1, [])
 
 
-@pytest.mark.parametrize("way", [copy.copy, copy.deepcopy, pickle.dumps])
-async def test_copying_ends_as_with_pymongo(api: Api, way: Callable[[Any], Any]) -> None:
-    ends: list[Any] = []
-    for client in (api.plain_client(NOWHERE), api.client(NOWHERE)):
-        for thing in (client, client.shop.orders.find()):
+@pytest.mark.parametrize("clone", [copy.copy, copy.deepcopy, pickle.dumps])
+async def test_copying_and_pickling_behave_as_in_pymongo(
+    api: Api, clone: Callable[[Any], Any]
+) -> None:
+    outcomes: list[Any] = []
+    for client in (api.plain_client(UNREACHABLE_URI), api.client(UNREACHABLE_URI)):
+        for original in (client, client.shop.orders.find()):
             try:
-                duplicate = way(thing)
+                duplicate = clone(original)
             except (TypeError, AttributeError, pickle.PicklingError) as exc:
-                ends.append(type(exc).__name__)
+                outcomes.append(type(exc).__name__)
             else:
-                ends.append(type(duplicate).__name__)
-                if thing is client:
+                outcomes.append(type(duplicate).__name__)
+                if original is client:
                     await done(duplicate.close())
-    assert ends[:2] == ends[2:]
+    assert outcomes[:2] == outcomes[2:]
 
 
-def test_types_are_those_of_pymongo() -> None:
+def test_client_and_collection_have_pymongo_types() -> None:
     client: pymongo.MongoClient[dict[str, Any]] = saferetry.MongoClient[dict[str, Any]](
-        NOWHERE, connect=False
+        UNREACHABLE_URI, connect=False
     )
     orders: Collection[dict[str, Any]] = client.shop.orders
     assert orders.database.client is client
     client.close()
 
 
-async def test_a_block_closes_its_client(store: Store) -> None:
+async def test_context_manager_closes_the_client(store: Store) -> None:
     client = store.client()
     if store.api.is_async:
         async with client:
@@ -86,7 +90,7 @@ async def test_a_block_closes_its_client(store: Store) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning", "ignore:.*fork:UserWarning")
-def test_R68_forked_processes_go_on_with_the_client(mongod: Mongod) -> None:
+def test_client_is_usable_after_fork(mongod: Mongod) -> None:
     with saferetry.MongoClient[dict[str, Any]](mongod.uri) as client:
         orders = client.forks.orders
         orders.insert_one({})
@@ -106,7 +110,7 @@ def test_R68_forked_processes_go_on_with_the_client(mongod: Mongod) -> None:
         assert orders.count_documents({}) == 16
 
 
-async def test_R58_a_cursor_that_the_server_has_dropped_is_an_error(store: Store) -> None:
+async def test_cursor_dropped_by_the_server_raises_cursor_not_found(store: Store) -> None:
     seen = []
     with store.fail("getMore", times=1, errorCode=43), pytest.raises(CursorNotFound):
         cursor = store.orders().find(batch_size=2)
@@ -115,19 +119,19 @@ async def test_R58_a_cursor_that_the_server_has_dropped_is_an_error(store: Store
     assert seen == [0, 1]
 
 
-async def test_R60_a_change_stream_goes_on_after_a_lost_reply_by_the_drivers_own_resume(
+async def test_driver_resumes_a_change_stream_after_a_lost_reply(
     store: Store,
 ) -> None:
     stream = await done(store.orders().watch(max_await_time_ms=100))
     for number in range(3, 6):
-        store.real.insert_one({"_id": number})
+        store.direct.insert_one({"_id": number})
     store.proxy.arm(command="getMore")
     assert [(await done(stream.next()))["documentKey"]["_id"] for _ in range(3)] == [3, 4, 5]
     assert store.log.sends("aggregate") == 2
     await done(stream.close())
 
 
-async def test_a_switch_leaves_everything_to_the_driver(store: Store) -> None:
+async def test_disabled_setting_restores_pymongo_behaviour(store: Store) -> None:
     client = store.api.client(store.proxy.uri(), store.log, saferetry=Settings(disabled=True))
     orders = client.shop[store.name]
     for write, sends in (
@@ -136,18 +140,18 @@ async def test_a_switch_leaves_everything_to_the_driver(store: Store) -> None:
     ):
         store.log.clear()
         store.proxy.arm(store.name.encode(), times=sends - 1)
-        assert set(await until_done(write, Exception)) == {"AutoReconnect"}
+        assert set(await retry_in_caller(write, Exception)) == {"AutoReconnect"}
         assert [command.get("maxTimeMS") for command in store.log.commands()] == [None] * sends
 
 
-async def test_events_tell_what_the_client_has_done(store: Store) -> None:
+async def test_client_emits_events_for_retries_and_refusals(store: Store) -> None:
     seen: list[events.Event] = []
     stop = events.listen(seen.append)
     try:
-        store.lose("insert", "update", times=2)
+        store.lose_replies("insert", "update", times=2)
         orders = store.orders()
         await done(orders.insert_one({}))
-        await until_done(lambda: orders.update_many({}, {"$inc": {"n": 1}}), Exception, 2)
+        await retry_in_caller(lambda: orders.update_many({}, {"$inc": {"n": 1}}), Exception, 2)
     finally:
         stop()
     assert [(event.kind, event.handler, event.error) for event in seen] == [

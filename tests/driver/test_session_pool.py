@@ -1,4 +1,4 @@
-"""A forgotten session never returns to the driver's pool, whenever it was forgotten."""
+"""A session that is marked dirty at any time while open never returns to PyMongo's pool."""
 
 import pytest
 
@@ -9,7 +9,7 @@ from tests.support.driving import done
 @pytest.mark.parametrize(
     "when", ["before its first command", "after its first command", "after its end", "never"]
 )
-async def test_a_session_is_reused_unless_it_was_forgotten_while_open(store, when):
+async def test_session_is_reused_unless_marked_dirty_while_open(store, when):
     orders = store.orders()
     session = orders.database.client.start_session()
     if when == "before its first command":
@@ -25,8 +25,11 @@ async def test_a_session_is_reused_unless_it_was_forgotten_while_open(store, whe
     assert (first["lsid"] == second["lsid"]) == (when in ("after its end", "never"))
 
 
-async def test_a_session_that_is_forgotten_and_then_killed_is_not_reused(store):
-    """Aborting a transaction that never got a connection does this: reading the id takes a session from the pool."""
+async def test_session_marked_dirty_and_then_killed_is_not_reused(store):
+    """This happens when a transaction that never got a connection is aborted.
+
+    Reading `session_id` takes a server session from the pool.
+    """
     orders = store.orders()
     await done(orders.insert_one({}))
     session = orders.database.client.start_session()
@@ -38,12 +41,13 @@ async def test_a_session_that_is_forgotten_and_then_killed_is_not_reused(store):
     assert store.log.commands("insert")[-1]["lsid"] != killed
 
 
-async def test_a_write_that_is_retried_before_its_first_send_gets_a_new_number_and_discards_its_session(
+async def test_write_retried_before_being_sent_gets_a_new_txn_number_and_discards_its_session(
     store, login
 ):
-    orders = store.orders(**login, maxIdleTimeMS=1)  # each command needs a new connection
+    # Connections expire immediately, so each command needs a new one.
+    orders = store.orders(**login, maxIdleTimeMS=1)
     await done(orders.insert_one({"_id": 3}))
-    await store.pause(0.01)
+    await store.sleep(0.01)
     with store.fail("saslContinue", times=2, errorCode=18):
         await done(orders.insert_one({"_id": 4}))
     await done(orders.insert_one({"_id": 5}))

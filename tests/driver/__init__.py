@@ -1,0 +1,1 @@
+"""The layer over PyMongo's internals: compatibility check, session pool and workarounds."""
