@@ -1,4 +1,4 @@
-"""`saferetry doctor --facts` checks the server's behaviour, on a session that nothing else uses."""
+"""`saferetry doctor --facts` probes the server's behaviour on a dedicated session."""
 
 import pytest
 from pymongo import MongoClient, monitoring
@@ -9,11 +9,11 @@ from tests.support.sharded import sharded_cluster
 
 
 def probe(uri):
-    """Return the probe's finding; the doctor must have found nothing else wrong."""
-    findings = {finding.topic: finding for finding in examine(uri, with_facts=True)}
-    facts = findings.pop("facts", None)
+    """Return the probe's finding, asserting that no other check failed."""
+    findings = {finding.topic: finding for finding in examine(uri, with_probe=True)}
+    result = findings.pop("facts", None)
     assert [finding for finding in findings.values() if finding.is_wrong] == []
-    return facts
+    return result
 
 
 @pytest.fixture
@@ -24,11 +24,12 @@ def uri(mongod, database_name):
 def test_the_probe_passes_through_two_mongos():
     with sharded_cluster() as ports:
         hosts = ",".join(f"127.0.0.1:{port}" for port in ports)
-        uri = f"mongodb://{hosts}/shop?localThresholdMS=10000"  # the driver picks either one for each command
+        # The wide latency window lets the driver pick either mongos for each command.
+        uri = f"mongodb://{hosts}/shop?localThresholdMS=10000"
         for _ in range(10):
-            facts = probe(uri)
-            assert not facts.is_wrong, facts
-            assert "after killSessions" in facts.found
+            result = probe(uri)
+            assert not result.is_wrong, result
+            assert "after killSessions" in result.found
         with MongoClient(uri) as client:
             assert client.shop.list_collection_names() == []
 
@@ -41,7 +42,7 @@ def test_the_session_of_the_probe_is_used_neither_before_nor_after_it(uri, log, 
     updates = log.commands("update")
     session = updates[0]["lsid"]
     assert [command for command in log.commands() if command.get("lsid") == session] == updates
-    pooled = [each for command in log.commands("endSessions") for each in command["endSessions"]]
+    pooled = [lsid for command in log.commands("endSessions") for lsid in command["endSessions"]]
     assert pooled
     assert session not in pooled
 
@@ -49,15 +50,17 @@ def test_the_session_of_the_probe_is_used_neither_before_nor_after_it(uri, log, 
 def test_a_server_that_behaves_differently_is_reported(uri, admin, database_name):
     name = app_name()
     with fail_command(admin, app_name=name, commands=["killSessions"], errorCode=13):
-        facts = probe(f"{uri}&appName={name}")
-    assert facts.is_wrong
-    assert facts.change.endswith("of: after killSessions []")
+        result = probe(f"{uri}&appName={name}")
+    assert result.is_wrong
+    assert result.change.endswith("unexpected results: after killSessions []")
     assert admin[database_name].list_collection_names() == []
 
 
-def test_a_probe_that_cannot_finish_says_so_and_drops_its_collection(proxy, admin, database_name):
+def test_a_probe_that_cannot_finish_reports_why_and_drops_its_collection(
+    proxy, admin, database_name
+):
     network = proxy(command="update", times=100)
-    facts = probe(network.uri(database_name))
-    assert facts.is_wrong
-    assert "could not finish: AutoReconnect" in facts.found
+    result = probe(network.uri(database_name))
+    assert result.is_wrong
+    assert "could not finish: AutoReconnect" in result.found
     assert admin[database_name].list_collection_names() == []

@@ -1,4 +1,4 @@
-"""What a deployment gives, each finding with the line to change: `saferetry doctor URI`."""
+"""`saferetry doctor`: checks a deployment and suggests a fix for each problem."""
 
 from __future__ import annotations
 
@@ -9,32 +9,41 @@ from importlib.metadata import version
 from typing import Any
 
 import pymongo
+from pymongo.database import Database
 from pymongo.errors import OperationFailure, PyMongoError
 from pymongo.read_preferences import ReadPreference
 
 from saferetry._cli.server_probe import probe
 from saferetry._joining import is_standalone
-from saferetry._kafka.offsets import COLLECTION as PROGRESS
+from saferetry._kafka.offsets import COLLECTION as OFFSETS_COLLECTION
 from saferetry._validation import extra
 from saferetry.client import MongoClient
-from saferetry.records.entries import COLLECTION as ENTRIES
+from saferetry.records.entries import COLLECTION as RECORDS_COLLECTION
 
-_PATIENCE = 10.0  # seconds for an answer
-_RIGHTS = {
-    ENTRIES: {"find", "insert", "createIndex", "listIndexes"},
-    PROGRESS: {"find", "insert", "update"},
+_Document = dict[str, Any]
+
+_TIMEOUT_SECONDS = 10.0
+_REQUIRED_ACTIONS = {
+    RECORDS_COLLECTION: {"find", "insert", "createIndex", "listIndexes"},
+    OFFSETS_COLLECTION: {"find", "insert", "update"},
+}
+_WRITE_CONCERN_RISKS = {
+    0: "write errors are not reported",
+    1: "an acknowledged write may be rolled back after a failover",
 }
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One thing that was looked at.
+    """The result of one check.
+
+    Programs read `doctor --json`, so the field names and the topics must stay stable.
 
     Attributes:
-        topic: what, in a word.
-        found: how it is.
-        change: the line to change, or nothing.
-        is_wrong: whether saferetry cannot keep its promises until that is changed.
+        topic: A short identifier of what was checked.
+        found: What the check observed.
+        change: The suggested fix, or "" if there is nothing to change.
+        is_wrong: Whether saferetry's guarantees require the fix.
     """
 
     topic: str
@@ -44,185 +53,243 @@ class Finding:
 
 
 def examine(
-    uri: str, *, kafka: Mapping[str, str] | None = None, with_facts: bool = False
+    uri: str, *, kafka: Mapping[str, str] | None = None, with_probe: bool = False
 ) -> Iterator[Finding]:
-    """Look at a deployment, and tell what was found while it goes on.
+    """Check a deployment, yielding each finding as soon as it is available.
 
     Args:
-        uri: of MongoDB, with the database of the app's records.
-        kafka: librdkafka's settings, to look there too.
-        with_facts: whether to try what saferetry leans on, in a collection of its own. All else changes nothing.
+        uri: The MongoDB connection string, including the database of the idempotency records.
+        kafka: A librdkafka configuration, to check the connection to Kafka too.
+        with_probe: Whether to probe the server behaviour that saferetry relies on. The probe
+            writes to a temporary collection; all other checks are read-only.
     """
-    versions = f"saferetry {version('saferetry')}, PyMongo {pymongo.version}, Python {platform.python_version()}"
+    versions = (
+        f"saferetry {version('saferetry')}, PyMongo {pymongo.version}, "
+        f"Python {platform.python_version()}"
+    )
     yield Finding("versions", versions)
     try:
-        with MongoClient[Any](uri) as client, pymongo.timeout(_PATIENCE):
-            hello, info = client.admin.command("hello"), client.server_info()
+        with MongoClient[_Document](uri) as client, pymongo.timeout(_TIMEOUT_SECONDS):
+            hello = client.admin.command("hello")
+            build_info = client.server_info()
+            server_version = build_info["version"]
             database = client.get_default_database("test", read_preference=ReadPreference.PRIMARY)
-            yield _server(client, hello, info["version"])
-            yield from _settings(
-                client, 1 if info["versionArray"] < [5] or hello.get("arbiters") else "majority"
-            )
-            if client.get_default_database("-").name == "-":
-                found = "none in the URI, so an App does not know where to remember its records"
-                yield Finding("database", found, "in the URI: /shop after the hosts")
-            yield _rights(database)
-            yield _records(database)
-            if with_facts:
-                yield _facts(uri, database.name, f"{versions}, server {info['version']}")
+            yield _check_topology(client, hello, server_version)
+            yield _check_retryable_writes(client)
+            yield _check_timeouts(client)
+            yield _check_write_concern(client, hello, build_info)
+            yield from _check_default_database(client)
+            yield _check_privileges(database)
+            yield _check_record_expiry(database, client._saferetry.keep_days)
+            if with_probe:
+                yield _run_probe(uri, database.name, f"{versions}, server {server_version}")
     except (PyMongoError, ValueError) as exc:
-        details = getattr(exc, "details", None) or {}
-        found = details.get("codeName") or str(exc).partition(", Timeout:")[0]
+        # Leave out the topology description that follows a server selection error.
+        message = str(exc).partition(", Timeout:")[0]
         yield Finding(
             "server",
-            found,
-            "the URI: its address, replicaSet, user or authSource=admin",
+            _code_name(exc) or message,
+            "check the URI's hosts, replicaSet and credentials; it may need authSource=admin",
             is_wrong=True,
         )
     if kafka:
-        yield _kafka(kafka)
+        yield _check_kafka(kafka)
 
 
-def _server(client: Any, hello: Mapping[str, Any], number: str) -> Finding:
+def _check_topology(
+    client: MongoClient[_Document], hello: _Document, server_version: str
+) -> Finding:
     if hello.get("msg") == "isdbgrid":
-        return Finding("server", f"mongos {number}")
+        return Finding("server", f"mongos {server_version}")
     if "setName" not in hello:
-        found = f"mongod {number}, standalone: a lost reply may double a write, and there are no transactions for records"
         return Finding(
             "server",
-            found,
-            "start mongod with --replSet rs0, then once in mongosh: rs.initiate()",
+            f"mongod {server_version}, standalone: a lost reply may lead to a duplicate write, "
+            "and the transactions that idempotent handlers need are unavailable",
+            "start mongod with --replSet rs0, then run once in mongosh: rs.initiate()",
             is_wrong=True,
         )
-    found = f"mongod {number}, replica set {hello['setName']}"
+    found = f"mongod {server_version}, replica set {hello['setName']}"
     if len(hello["hosts"]) > 1 and client.topology_description.topology_type_name == "Single":
         return Finding(
             "server",
-            f"{found}, of which this client knows one member",
-            "in the URI: no directConnection=true",
+            f"{found}, connected directly to one member",
+            "remove directConnection=true from the URI",
         )
     return Finding("server", found)
 
 
-def _settings(client: Any, w_by_default: int | str) -> Iterator[Finding]:
-    """Look at what the URI and the environment say."""
-    options, settings = client.options, client._saferetry
-    retried, silence = client._times[0], options.pool_options.socket_timeout
+def _check_retryable_writes(client: MongoClient[_Document]) -> Finding:
     if is_standalone(client):
-        yield Finding("writes", "not retried: the server does not remember them")
-    elif not options.retry_writes:
-        yield Finding(
+        return Finding("writes", "not retried: a standalone does not support retryable writes")
+    if not client.options.retry_writes:
+        return Finding(
             "writes",
-            "not retried: a lost reply may double them",
-            "in the URI: no retryWrites=false",
+            "not retried: a lost reply may lead to a duplicate write",
+            "remove retryWrites=false from the URI",
             is_wrong=True,
         )
-    elif settings.disabled:
-        yield Finding(
+    if client._saferetry.disabled:
+        return Finding(
             "writes",
-            "retried by PyMongo alone",
-            "in the environment: no SAFERETRY_DISABLED",
+            "saferetry is disabled, so only PyMongo's own retry applies",
+            "unset the environment variable SAFERETRY_DISABLED",
             is_wrong=True,
         )
-    else:
-        yield Finding("writes", f"retried as the same write for {retried:g} s")
+    budget = _retry_budget(client)
+    return Finding("writes", f"retried with the same txnNumber for {budget:g} s")
+
+
+def _check_timeouts(client: MongoClient[_Document]) -> Finding:
+    options = client.options
     if options.timeout is not None:
-        yield Finding("waiting", f"timeoutMS ends each call after {options.timeout:g} s")
-    elif silence:
-        longest = max(retried, 3 * silence, options.server_selection_timeout) + silence
-        yield Finding("waiting", f"socket timeout {silence:g} s: a call may hang for {longest:g} s")
-    else:
-        found = "no socket timeout: where a server falls silent, a call may hang for ever"
-        yield Finding(
+        return Finding("waiting", f"timeoutMS limits each operation to {options.timeout:g} s")
+    socket_timeout = options.pool_options.socket_timeout
+    if not socket_timeout:
+        return Finding(
             "waiting",
-            found,
-            "in the URI: socketTimeoutMS=10000, or more than your slowest query takes",
+            "no socket timeout: an operation may block forever if the server stops responding",
+            "add socketTimeoutMS=10000 to the URI, or more if your slowest query takes longer",
         )
-    w = client.write_concern.document.get("w", w_by_default)
-    harm = {0: ": nobody learns of errors", 1: ": a write may vanish when the primary changes"}.get(
-        w, ""
+    retry_period = max(_retry_budget(client), 3 * socket_timeout, options.server_selection_timeout)
+    worst_case = retry_period + socket_timeout
+    return Finding(
+        "waiting",
+        f"socket timeout {socket_timeout:g} s: an operation may block for {worst_case:g} s",
     )
-    yield Finding(
-        "write concern", f"w={w}{harm}", "in the URI: w=majority" if harm else "", is_wrong=w == 0
+
+
+def _retry_budget(client: MongoClient[_Document]) -> float:
+    """Return how long the client retries an operation, in seconds."""
+    return client._times[0]
+
+
+def _check_write_concern(
+    client: MongoClient[_Document], hello: _Document, build_info: _Document
+) -> Finding:
+    # The implicit default is w=1 before MongoDB 5.0, and can be in a replica set with arbiters.
+    defaults_to_one = build_info["versionArray"] < [5] or hello.get("arbiters")
+    w = client.write_concern.document.get("w", 1 if defaults_to_one else "majority")
+    risk = _WRITE_CONCERN_RISKS.get(w)
+    if risk is None:
+        return Finding("write concern", f"w={w}")
+    return Finding("write concern", f"w={w}: {risk}", "set w=majority in the URI", is_wrong=w == 0)
+
+
+def _check_default_database(client: MongoClient[_Document]) -> Iterator[Finding]:
+    """Yield a finding only if the URI has no default database."""
+    placeholder = "-"
+    if client.get_default_database(placeholder).name == placeholder:
+        yield Finding(
+            "database",
+            "none in the URI, so an App has no default database for its idempotency records",
+            "add a database such as /shop after the hosts in the URI",
+        )
+
+
+def _check_privileges(database: Database[_Document]) -> Finding:
+    auth_info = database.client.admin.command("connectionStatus", showPrivileges=True)["authInfo"]
+    if not auth_info["authenticatedUsers"]:
+        return Finding("rights", "no credentials in the URI")
+    user = auth_info["authenticatedUsers"][0]["user"]
+    missing = _missing_actions(auth_info["authenticatedUserPrivileges"], database.name)
+    if not missing:
+        return Finding("rights", f"{user} has the required privileges on {database.name}")
+    auth_source = auth_info["authenticatedUsers"][0]["db"]
+    roles = f'[{{role: "readWrite", db: "{database.name}"}}]'
+    return Finding(
+        "rights",
+        f"{user} lacks privileges on {database.name}: {', '.join(sorted(missing))}",
+        f'run in mongosh: db.getSiblingDB("{auth_source}").grantRolesToUser("{user}", {roles})',
+        is_wrong=True,
     )
 
 
-def _rights(database: Any) -> Finding:
-    login = database.client.admin.command("connectionStatus", showPrivileges=True)["authInfo"]
-    if not login["authenticatedUsers"]:
-        return Finding("rights", "no login in the URI")
-    user, lacking = login["authenticatedUsers"][0]["user"], set()
-    for collection, needed in _RIGHTS.items():
-        places = [
-            {"db": name, "collection": part}
-            for name in ("", database.name)
-            for part in ("", collection)
+def _missing_actions(privileges: list[_Document], database: str) -> set[str]:
+    """Return the actions that saferetry needs on its collections but `privileges` do not grant."""
+    missing: set[str] = set()
+    for collection, required in _REQUIRED_ACTIONS.items():
+        # In a resource document, an empty string matches every database or collection.
+        resources = [
+            {"db": database_name, "collection": collection_name}
+            for database_name in ("", database)
+            for collection_name in ("", collection)
         ]
-        granted = [
-            each["actions"]
-            for each in login["authenticatedUserPrivileges"]
-            if each["resource"] in places
-        ]
-        lacking |= needed.difference(*granted)
-    if lacking:
-        home = login["authenticatedUsers"][0]["db"]
-        grant = f'db.getSiblingDB("{home}").grantRolesToUser("{user}", [{{role: "readWrite", db: "{database.name}"}}])'
-        found = f"{user} lacks {', '.join(sorted(lacking))} on {database.name}"
-        return Finding("rights", found, f"in mongosh: {grant}", is_wrong=True)
-    return Finding("rights", f"{user} has what records need on {database.name}")
+        granted: set[str] = set()
+        for privilege in privileges:
+            if privilege["resource"] in resources:
+                granted.update(privilege["actions"])
+        missing |= required - granted
+    return missing
 
 
-def _records(database: Any) -> Finding:
-    indexes = [
-        each
-        for each in database[ENTRIES].index_information().values()
-        if "expires" in dict(each["key"])
-    ]
+def _check_record_expiry(database: Database[_Document], keep_days: float) -> Finding:
+    """Report the size of the idempotency records, and whether a TTL index expires them."""
+    indexes = database[RECORDS_COLLECTION].index_information().values()
+    expiry_indexes = [index for index in indexes if "expires" in dict(index["key"])]
     try:
-        size = database.command("collStats", ENTRIES)
+        stats = database.command("collStats", RECORDS_COLLECTION)
     except OperationFailure:
-        return Finding("records", "this user may not see how many there are")
-    found = f"{size['count']:,} remembered in {database.name}.{ENTRIES}, {size['storageSize'] / 1e6:,.1f} MB"
-    if all(each.get("expireAfterSeconds") == 0 for each in indexes) and (
-        indexes or not size["count"]
-    ):
-        return Finding("records", f"{found}, for {database.client._saferetry.keep_days} days")
-    change = f"in mongosh: db.{ENTRIES}.dropIndexes(); db.{ENTRIES}.createIndex({{expires: 1}}, {{expireAfterSeconds: 0}})"
-    return Finding("records", f"{found}, for ever", change, is_wrong=True)
+        return Finding("records", "size unknown: this user cannot run collStats")
+    found = (
+        f"{stats['count']:,} idempotency records in {database.name}.{RECORDS_COLLECTION}, "
+        f"{stats['storageSize'] / 1e6:,.1f} MB"
+    )
+    index_is_missing = stats["count"] and not expiry_indexes
+    index_is_wrong = any(index.get("expireAfterSeconds") != 0 for index in expiry_indexes)
+    if index_is_missing or index_is_wrong:
+        return Finding(
+            "records",
+            f"{found}, with a missing or incorrect TTL index",
+            f"run in mongosh: db.{RECORDS_COLLECTION}.dropIndexes(); "
+            f"db.{RECORDS_COLLECTION}.createIndex({{expires: 1}}, {{expireAfterSeconds: 0}})",
+            is_wrong=True,
+        )
+    return Finding("records", f"{found}, retained for {keep_days} days")
 
 
-def _kafka(settings: Mapping[str, str]) -> Finding:
+def _check_kafka(config: Mapping[str, str]) -> Finding:
     with extra("kafka"):
-        from confluent_kafka import KafkaException  # noqa: PLC0415 - of the extra
-        from confluent_kafka.admin import AdminClient  # noqa: PLC0415
+        from confluent_kafka import KafkaException  # noqa: PLC0415 - optional dependency
+        from confluent_kafka.admin import AdminClient  # noqa: PLC0415 - optional dependency
 
     try:
-        cluster = AdminClient(dict(settings)).list_topics(timeout=_PATIENCE)
+        cluster = AdminClient(dict(config)).list_topics(timeout=_TIMEOUT_SECONDS)
     except KafkaException as exc:
         return Finding(
             "kafka",
             exc.args[0].str(),
-            "the address, or the login in the file of settings",
+            "check the broker address, and the credentials in the configuration file",
             is_wrong=True,
         )
     return Finding(
         "kafka",
-        f"cluster {cluster.cluster_id}, brokers: {len(cluster.brokers)}, topics: {len(cluster.topics)}",
+        f"cluster {cluster.cluster_id}, brokers: {len(cluster.brokers)}, "
+        f"topics: {len(cluster.topics)}",
     )
 
 
-def _facts(uri: str, database: str, versions: str) -> Finding:
-    """Probe the server's behaviour, and return a line to paste into an issue."""
+def _run_probe(uri: str, database: str, versions: str) -> Finding:
+    """Probe the server's behaviour, and summarise it in one line for a bug report."""
     try:
-        facts = probe(uri, database)
+        results = probe(uri, database)
     except PyMongoError as exc:
-        cause = (getattr(exc, "details", None) or {}).get("codeName", type(exc).__name__)
-        change = f"run it again with readWrite on {database} and a stable connection; drop any collection saferetry_facts_*"
-        return Finding("facts", f"the probe could not finish: {cause}", change, is_wrong=True)
-    wrong = ", ".join(str(fact) for fact in facts if not fact.holds)
-    change = (
-        f"paste this line into an issue of saferetry, which expects something else of: {wrong}"
-        if wrong
-        else ""
-    )
-    return Finding("facts", f"{versions}: {'; '.join(map(str, facts))}", change, bool(wrong))
+        return Finding(
+            "facts",
+            f"the probe could not finish: {_code_name(exc) or type(exc).__name__}",
+            f"run it again with readWrite on {database} and a stable connection; "
+            "drop any leftover saferetry_facts_* collection",
+            is_wrong=True,
+        )
+    found = f"{versions}: {'; '.join(map(str, results))}"
+    failed = ", ".join(str(result) for result in results if not result.passed)
+    if failed:
+        change = f"report this output in a saferetry issue; unexpected results: {failed}"
+        return Finding("facts", found, change, is_wrong=True)
+    return Finding("facts", found)
+
+
+def _code_name(error: Exception) -> str | None:
+    """Return the `codeName` of a server error, or None for any other error."""
+    details = getattr(error, "details", None) or {}
+    return details.get("codeName")

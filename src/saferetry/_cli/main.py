@@ -18,126 +18,156 @@ except ImportError as exc:
 
 from pymongo.errors import PyMongoError
 
-from saferetry._cli.doctor import examine
+from saferetry._cli.doctor import Finding, examine
 from saferetry._demo.process import LabError
 from saferetry.client import MongoClient
 from saferetry.errors import SafeRetryError
 
-_KAFKA = "host:port, or a file with librdkafka's settings: name=value, one a line."
+_KAFKA_HELP = "A broker's host:port, or a librdkafka configuration file of name=value lines."
+_TOPIC_WIDTH = 13
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)
 
 
 @app.callback()
 def about() -> None:
-    """Let writes to MongoDB take effect once."""
+    """Safe retries and idempotent handlers for MongoDB."""
 
 
 @app.command()
 def demo(
     *,
-    every_scene: Annotated[bool, typer.Option("--all", help="Play the rarer scenes too.")] = False,
+    every_scene: Annotated[
+        bool, typer.Option("--all", help="Also run the less common scenarios.")
+    ] = False,
     report: Annotated[
         Path | None,
-        typer.Option("--json", help="Write the results into this file too.", metavar="FILE"),
+        typer.Option("--json", help="Also write the results to FILE as JSON.", metavar="FILE"),
     ] = None,
 ) -> None:
-    """Show what lost replies and killed processes do to a real mongod, with PyMongo and with saferetry.
+    """Compare PyMongo and saferetry under lost replies and crashes, on a real mongod.
 
-    The exit status is 1 if saferetry was wrong anywhere.
+    Exits with status 1 if saferetry fails a scenario.
     """
     with extra("lab"):
-        from saferetry._demo import demo as lab_demo  # noqa: PLC0415 - the extra `lab` brings its servers
+        from saferetry._demo.demo import run  # noqa: PLC0415 - optional dependency
 
-    raise typer.Exit(bool(lab_demo.run(every_scene=every_scene, report=report)))
+    failures = run(include_extra=every_scene, report=report)
+    raise typer.Exit(bool(failures))
 
 
 @app.command()
 def doctor(
     uri: Annotated[
-        str, typer.Argument(envvar="MONGODB_URI", help="As your service has it, with its database.")
+        str,
+        typer.Argument(envvar="MONGODB_URI", help="Your service's MongoDB URI, with its database."),
     ],
     *,
-    kafka: Annotated[str | None, typer.Option(help=_KAFKA)] = None,
+    kafka: Annotated[str | None, typer.Option(help=_KAFKA_HELP)] = None,
     facts: Annotated[
         bool,
-        typer.Option("--facts", help="Try what saferetry leans on, in a collection of its own."),
+        typer.Option(
+            "--facts", help="Also probe the server's behaviour in a temporary collection."
+        ),
     ] = False,
-    as_json: Annotated[bool, typer.Option("--json", help="Print a list of objects.")] = False,
+    as_json: Annotated[bool, typer.Option("--json", help="Print the findings as JSON.")] = False,
 ) -> None:
-    """Say what a deployment gives, and which line to change.
+    """Check a deployment and suggest a fix for each problem.
 
-    The exit status is 1 if something must be changed.
+    Exits with status 1 if a change is required.
     """
+    kafka_config = _kafka_config(kafka) if kafka else None
     findings = []
-    for finding in examine(uri, kafka=_settings(kafka) if kafka else None, with_facts=facts):
+    for finding in examine(uri, kafka=kafka_config, with_probe=facts):
         findings.append(finding)
         if not as_json:
-            print(f"{finding.topic:13} {finding.found}")
-        if not as_json and finding.change:
-            print(
-                f"{'':13} {'MUST be changed' if finding.is_wrong else 'better'}: {finding.change}"
-            )
+            _print_finding(finding)
     if as_json:
         print(json.dumps([asdict(finding) for finding in findings], indent=2))
     raise typer.Exit(any(finding.is_wrong for finding in findings))
 
 
+def _print_finding(finding: Finding) -> None:
+    print(f"{finding.topic:{_TOPIC_WIDTH}} {finding.found}")
+    if finding.change:
+        severity = "REQUIRED" if finding.is_wrong else "recommended"
+        print(f"{'':{_TOPIC_WIDTH}} {severity}: {finding.change}")
+
+
 @app.command()
 def replay(
     name: Annotated[str, typer.Argument(metavar="APP", help="The app's name.")],
-    topic: Annotated[str, typer.Argument(metavar="TOPIC")],
+    topic: Annotated[str, typer.Argument(metavar="TOPIC", help="The Kafka topic.")],
     *,
     uri: Annotated[
-        str, typer.Option(envvar="MONGODB_URI", help="With the database of the app's records.")
+        str, typer.Option(envvar="MONGODB_URI", help="The MongoDB URI, with the app's database.")
     ],
-    kafka: Annotated[str, typer.Option(help=_KAFKA)],
+    kafka: Annotated[str, typer.Option(help=_KAFKA_HELP)],
     start: Annotated[
         str,
         typer.Option(
-            "--from", metavar="OFFSET", help="Or `earliest`, or `committed`: what Kafka has."
+            "--from",
+            metavar="OFFSET",
+            help="An offset, `earliest`, or `committed` for the offset committed to Kafka.",
         ),
     ] = "",
-    partition: Annotated[int | None, typer.Option(help="Only this one.")] = None,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    partition: Annotated[
+        int | None, typer.Option(help="Limit the command to this partition.")
+    ] = None,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
 ) -> None:
-    """Let an app do messages again, or pass over some. Without --from, show how far it is.
+    """Move an app's Kafka offsets to reprocess or skip messages.
 
-    What the messages did in MongoDB is done again, beside what they did before. A running consumer notices with its next
-    message, or within a minute.
+    Without --from, only show the current offsets.
+
+    Reprocessed messages write to MongoDB again; earlier writes are not undone.
+    A running consumer seeks on its next message, or within a minute.
     """
     with extra("kafka"):
-        from saferetry._kafka.seek import go_to, positions  # noqa: PLC0415 - the extra brings what it needs
+        from saferetry._kafka.seek import go_to, positions  # noqa: PLC0415 - optional dependency
 
-    with MongoClient[Any](uri) as client:
-        found = positions(client, client.get_default_database().name, name, topic, _settings(kafka))
-        places = [place for place in found if partition in (None, place.progress.partition)]
-        require(places, f"{topic!r} has no partition {partition}")
-        print(*places, sep="\n")
-        if start:
-            is_known = any(place.next is not None for place in places)
-            require(is_known, f"{name!r} has never read {topic!r}: is this the app's name?")
-            moves = {place: place.target(start) for place in places}
-            steps = [0 if place.next is None else to - place.next for place, to in moves.items()]
-            again, over = (
-                -sum(step for step in steps if step < 0),
-                sum(step for step in steps if step > 0),
-            )
-            print(f"About {again} messages will be done again, and {over} passed over.")
-            if not yes:
-                typer.confirm("Go on?", abort=True)
-            go_to(moves, name, _settings(kafka))
+    with MongoClient[dict[str, Any]](uri) as client:
+        database = client.get_default_database().name
+        kafka_config = _kafka_config(kafka)
+        selected = [
+            position
+            for position in positions(client, database, name, topic, kafka_config)
+            if partition in (None, position.progress.partition)
+        ]
+        require(selected, f"{topic!r} has no partition {partition}")
+        print(*selected, sep="\n")
+        if not start:
+            return
+
+        has_offsets = any(position.next is not None for position in selected)
+        require(has_offsets, f"{name!r} has never consumed {topic!r}: check the app's name")
+        targets = {position: position.target(start) for position in selected}
+        distances = [
+            target - position.next
+            for position, target in targets.items()
+            if position.next is not None
+        ]
+        reprocessed = sum(-distance for distance in distances if distance < 0)
+        skipped = sum(distance for distance in distances if distance > 0)
+        print(f"About {reprocessed} messages will be reprocessed and {skipped} skipped.")
+        if not yes:
+            typer.confirm("Continue?", abort=True)
+        go_to(targets, name, kafka_config)
 
 
-def _settings(kafka: str) -> dict[str, str]:
-    """Return librdkafka's settings."""
-    file = Path(kafka)
-    text = file.read_text(encoding="utf-8") if file.is_file() else f"bootstrap.servers={kafka}"
-    return {"log_level": "0", **dict(re.findall(r"^([\w.]+) *= *(.*?) *$", text, re.MULTILINE))}
+def _kafka_config(address_or_path: str) -> dict[str, str]:
+    """Build a librdkafka configuration from a broker address or a properties file."""
+    path = Path(address_or_path)
+    if path.is_file():
+        text = path.read_text(encoding="utf-8")
+    else:
+        text = f"bootstrap.servers={address_or_path}"
+    properties = dict(re.findall(r"^([\w.]+) *= *(.*?) *$", text, re.MULTILINE))
+    return {"log_level": "0", **properties}
 
 
 def main() -> None:
-    """Run the command line; an error is told without its traceback."""
+    """Run the command line, reporting expected errors without a traceback."""
     try:
         app()
     except (SafeRetryError, PyMongoError, LabError, ValueError) as exc:

@@ -1,7 +1,8 @@
 """Checks the server behaviour that saferetry relies on, for `saferetry doctor --facts`.
 
-The probe chooses its own transaction numbers. A later write that reused one of them on the same session would be acknowledged
-without being stored, so the probe has a client of its own and never runs in an application.
+The probe chooses its own `txnNumber` values. A later write that reused one of them on the same
+session would be acknowledged without being applied, so the probe uses a dedicated client and never
+runs in an application.
 """
 
 from __future__ import annotations
@@ -28,29 +29,28 @@ _FAILED_TO_PARSE = 9
 _TRANSACTION_TOO_OLD = 225
 _CLEAN_UP_SECONDS = 10.0
 
-_ADD = {"q": {"_id": 1}, "u": {"$inc": {"n": 1}}}
-_ADD_ONCE = {
+_INCREMENT = {"q": {"_id": 1}, "u": {"$inc": {"n": 1}}}
+# Fails with a duplicate key error if it is executed twice.
+_INCREMENT_ONCE = {
     "q": {"_id": 1, "n": {"$exists": False}},
     "u": {"$inc": {"n": 1}},
     "upsert": True,
-}  # a duplicate key if rerun
-_CHANGE_NOTHING = {"q": {"_id": 2}, "u": {"$inc": {"n": 1}}}
-_INVALID = {
-    "q": {},
-    "u": {"$saferetry": 1},
-}  # fails to parse, unless the server answers it as a retry
+}
+_NO_OP = {"q": {"_id": 2}, "u": {"$inc": {"n": 1}}}
+# Fails to parse, unless the server treats it as the retry of an executed statement.
+_INVALID = {"q": {}, "u": {"$saferetry": 1}}
 
 
 @dataclass(frozen=True, slots=True)
-class Fact:
-    """One step of the probe, with the error codes that the server returned and those that it should return."""
+class CheckResult:
+    """One step of the probe, with the actual and the expected server error codes."""
 
     name: str
     codes: list[int]
     expected: list[int]
 
     @property
-    def holds(self) -> bool:
+    def passed(self) -> bool:
         """Whether the server behaved as saferetry expects."""
         return self.codes == self.expected
 
@@ -61,8 +61,8 @@ class Fact:
 class _SameServer:
     """A server selector that keeps its first choice for as long as that server is suitable.
 
-    All commands of a transaction must go through one mongos (transactions specification, "Mongos Pinning"), and the driver
-    pins only the transactions that it starts itself.
+    All commands of a transaction must go through one mongos (transactions specification, "Mongos
+    Pinning"), and the driver pins only the transactions that it starts itself.
     """
 
     def __init__(self) -> None:
@@ -75,32 +75,30 @@ class _SameServer:
         return chosen
 
 
-def probe(uri: str, database: str) -> list[Fact]:
+def probe(uri: str, database: str) -> list[CheckResult]:
     """Run the checks in a temporary collection of the database.
 
     Raises:
-        PyMongoError: the connection failed, or the collection could not be dropped.
+        PyMongoError: The connection failed, or the collection could not be dropped.
     """
     # Behind a load balancer, only a single connection keeps the commands on one mongos.
     with MongoClient[_Document](
         uri, server_selector=_SameServer(), minPoolSize=0, maxPoolSize=1
     ) as client:
         collection = client[database][f"saferetry_facts_{secrets.token_hex(4)}"]
-        with client.start_session(
-            causal_consistency=False
-        ) as session:  # new, because this client's pool is still empty
+        # This is a new server session, because the client's session pool is still empty.
+        with client.start_session(causal_consistency=False) as session:
             forget(session)
             try:
-                return list(_check(collection, session))
+                return list(_run_checks(collection, session))
             finally:
-                with own_time(
-                    _CLEAN_UP_SECONDS
-                ):  # the caller's timeout may be what ended the checks
-                    _kill(session)  # an open transaction would block the drop
+                # Clean up under a separate timeout, because the caller's may have expired.
+                with own_time(_CLEAN_UP_SECONDS):
+                    _kill_session(session)  # an open transaction would block the drop
                     collection.drop()
 
 
-def _check(collection: Collection[_Document], session: ClientSession) -> Iterator[Fact]:
+def _run_checks(collection: Collection[_Document], session: ClientSession) -> Iterator[CheckResult]:
     def update(txn_number: int, *updates: Mapping[str, object], **options: bool) -> list[int]:
         """Send the updates, and return the codes of their errors."""
         command = {
@@ -120,26 +118,29 @@ def _check(collection: Collection[_Document], session: ClientSession) -> Iterato
             error["code"] for error in (reply, *reply.get("writeErrors", ())) if "code" in error
         ]
 
-    yield Fact("a write", update(1, _ADD_ONCE), [])
-    yield Fact("the same write again", update(1, _ADD_ONCE), [])
-    yield Fact("two writes", update(2, _CHANGE_NOTHING, _ADD), [])
-    yield Fact(
-        "which of them had an effect",
-        update(2, _INVALID, _INVALID, ordered=False),
-        [_FAILED_TO_PARSE],
-    )
-    yield Fact("a transaction", update(3, _ADD, autocommit=False, startTransaction=True), [])
-    yield Fact(
-        "a newer one on its session", update(4, _ADD, autocommit=False, startTransaction=True), []
-    )
-    yield Fact("the older one", update(3, _ADD, autocommit=False), [_TRANSACTION_TOO_OLD])
-    _kill(session)
-    yield Fact("after killSessions", update(4, _ADD, autocommit=False), [NO_TRANSACTION])
-    yield Fact(
-        "a last write", update(5, _ADD), []
-    )  # also ends the transaction where killSessions is not allowed
+    yield CheckResult("retryable write", update(1, _INCREMENT_ONCE), expected=[])
+    yield CheckResult("deduplicated retry", update(1, _INCREMENT_ONCE), expected=[])
+
+    # The server records only statements that had an effect, so a retry re-executes just the no-op.
+    yield CheckResult("batch with a no-op", update(2, _NO_OP, _INCREMENT), expected=[])
+    codes = update(2, _INVALID, _INVALID, ordered=False)
+    yield CheckResult("retry re-executes only the no-op", codes, expected=[_FAILED_TO_PARSE])
+
+    codes = update(3, _INCREMENT, autocommit=False, startTransaction=True)
+    yield CheckResult("transaction", codes, expected=[])
+    codes = update(4, _INCREMENT, autocommit=False, startTransaction=True)
+    yield CheckResult("newer transaction on the same session", codes, expected=[])
+    codes = update(3, _INCREMENT, autocommit=False)
+    yield CheckResult("superseded transaction", codes, expected=[_TRANSACTION_TOO_OLD])
+
+    _kill_session(session)
+    codes = update(4, _INCREMENT, autocommit=False)
+    yield CheckResult("after killSessions", codes, expected=[NO_TRANSACTION])
+
+    # The higher txnNumber also aborts the transaction if killSessions was not permitted.
+    yield CheckResult("final write", update(5, _INCREMENT), expected=[])
 
 
-def _kill(session: ClientSession) -> None:
-    with suppress(OperationFailure):  # reported by the fact "after killSessions"
+def _kill_session(session: ClientSession) -> None:
+    with suppress(OperationFailure):  # reported by the check "after killSessions"
         session.client.admin.command("killSessions", [session.session_id])

@@ -1,1 +1,1 @@
-"""A real mongod, a Kafka broker, and a network that loses replies: for the demo and the tests."""
+"""`saferetry demo`, and the temporary mongod and fault injection that it shares with the tests."""

@@ -1,4 +1,4 @@
-"""Chooses the MongoDB server for the demo and the tests, and downloads it from conda-forge if necessary.
+"""Selects the mongod for the demo and the tests, downloading it from conda-forge if necessary.
 
 `python -m saferetry._demo.binaries` does so ahead of time and prints its choice.
 """
@@ -16,12 +16,13 @@ from pathlib import Path
 from saferetry._demo.process import LabError
 from saferetry._validation import install_hint
 
+# The pinned release of each series.
 RELEASES = {
     "6.0": "6.0.16",
     "7.0": "7.0.34",
     "8.0": "8.0.23",
     "8.3": "8.3.7",
-}  # the pinned release of each series
+}
 DEFAULT_SERIES = "8.0"
 
 _CHANNEL = "conda-forge"
@@ -31,12 +32,13 @@ _USE_YOUR_OWN = (
 
 
 def find_mongod() -> Path:
-    """Return the mongod to run: the one that LAB_MONGOD names, else the one on the PATH, else a pinned download.
+    """Return the mongod named by LAB_MONGOD, else the one on the PATH, else a pinned download.
 
-    If LAB_MONGODB_SERIES asks for a release series such as "7.0", only a server of that series is returned.
+    If LAB_MONGODB_SERIES asks for a release series such as "7.0", only a server of that series is
+    returned.
 
     Raises:
-        LabError: a variable is invalid, the two contradict each other, or the download failed.
+        LabError: A variable is invalid, the two contradict each other, or the download failed.
     """
     series = os.environ.get("LAB_MONGODB_SERIES")
     if series and series not in RELEASES:
@@ -47,11 +49,13 @@ def find_mongod() -> Path:
         binary = Path(named).absolute()
         if not binary.is_file():
             raise LabError(
-                f"LAB_MONGOD names {named}, which is not a file: set it to the path of mongod, or unset it"
+                f"LAB_MONGOD names {named}, which is not a file: "
+                "set it to the path of mongod, or unset it"
             )
         if not _belongs_to(series, binary):
             raise LabError(
-                f"LAB_MONGOD names MongoDB {version_of(binary)}, but MONGODB asks for {series}: unset one of them"
+                f"LAB_MONGOD names MongoDB {version_of(binary)}, but MONGODB asks for {series}: "
+                "unset one of them"
             )
         return binary
     on_path = shutil.which("mongod")
@@ -68,40 +72,41 @@ def version_of(binary: Path) -> str:
     """Return the version of a mongod, such as "8.0.23".
 
     Raises:
-        LabError: it does not run on this machine, or is not a mongod.
+        LabError: The binary does not run on this machine, or is not a mongod.
     """
     environment = os.environ | library_environment(binary)
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             [binary, "--version"], env=environment, capture_output=True, text=True, check=False
         )
     except OSError as exc:
         raise LabError(f"{binary} cannot be run: {exc.strerror}. {_USE_YOUR_OWN}") from exc
-    version = re.search(r"db version v(\S+)", done.stdout)
+    version = re.search(r"db version v(\S+)", result.stdout)
     if version is None:
-        reason = done.stderr.strip() or f"exit status {done.returncode}"
+        reason = result.stderr.strip() or f"exit status {result.returncode}"
         raise LabError(f"{binary} reports no MongoDB version ({reason}). {_USE_YOUR_OWN}")
     return version[1]
 
 
 def library_environment(binary: Path) -> dict[str, str]:
-    """Return the environment variables with which an unpacked server finds the libraries in its own `lib` folder."""
+    """Return the environment variables that point an unpacked server at its own `lib` directory."""
     libraries = binary.resolve().parent.parent / "lib"
-    known = os.environ.get("LD_LIBRARY_PATH")
-    return {"LD_LIBRARY_PATH": f"{libraries}:{known}" if known else str(libraries)}
+    inherited = os.environ.get("LD_LIBRARY_PATH")
+    return {"LD_LIBRARY_PATH": f"{libraries}:{inherited}" if inherited else str(libraries)}
 
 
 def pinned_mongod(series: str) -> Path:
-    """Return the pinned mongod of a series from the user's cache folder, downloading it on first use; mongos is next to it.
+    """Return the pinned mongod of a series from the user's cache, downloading it on first use.
 
-    Concurrent processes share one download, and an interrupted one is started again.
+    mongos is in the same directory. Concurrent processes share one download, and an interrupted
+    download is restarted.
 
     Raises:
-        LabError: the download failed.
+        LabError: The download failed.
     """
     release = RELEASES[series]
     try:
-        return _cached(release)
+        return _ensure_cached(release)
     except ModuleNotFoundError as exc:
         raise LabError(
             f"downloading MongoDB needs {exc.name}: {install_hint('lab')}. {_USE_YOUR_OWN}"
@@ -112,8 +117,9 @@ def pinned_mongod(series: str) -> Path:
         ) from exc
 
 
-def _cached(release: str) -> Path:
-    from filelock import FileLock  # noqa: PLC0415 - of the extra, and not needed with the user's own server
+def _ensure_cached(release: str) -> Path:
+    # Optional dependencies, which are not needed with the user's own server.
+    from filelock import FileLock  # noqa: PLC0415
     from platformdirs import user_cache_path  # noqa: PLC0415
 
     cache = user_cache_path("saferetry", ensure_exists=True)
@@ -130,7 +136,8 @@ def _cached(release: str) -> Path:
 
 
 async def _install(release: str, prefix: Path) -> None:
-    from rattler import Gateway, VirtualPackage, install, solve  # noqa: PLC0415 - large, and needed once
+    # A large import that only the first run needs.
+    from rattler import Gateway, VirtualPackage, install, solve  # noqa: PLC0415
 
     downloads = prefix / "downloads"
     gateway = Gateway(cache_dir=downloads / "repodata", show_progress=True)
@@ -143,7 +150,7 @@ async def _install(release: str, prefix: Path) -> None:
     await install(
         packages, target_prefix=prefix, cache_dir=downloads / "packages", show_progress=True
     )
-    shutil.rmtree(downloads)  # as large again as the installed server
+    shutil.rmtree(downloads)  # takes as much space as the installed server
 
 
 def main() -> None:

@@ -1,10 +1,11 @@
-"""The demo: plays each scene with PyMongo and with saferetry, all at the same time, and tells what came of it."""
+"""Runs all scenarios concurrently with PyMongo and with saferetry, and reports the results."""
 
 from __future__ import annotations
 
 import json
 import logging
 import time
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -16,23 +17,23 @@ from rich.console import Console
 from saferetry._demo.mongod import Mongod
 from saferetry._demo.operations import wait_until_idle
 from saferetry._demo.proxy import Proxy
-from saferetry._demo.scenes import MORE_SCENES, SCENES, Scene, Shop
+from saferetry._demo.scenarios import EXTRA_SCENARIOS, SCENARIOS, Library, Scenario, Shop
 from saferetry.errors import RetryRefusedError, SafeRetryError
 
-_WAYS = ("PyMongo", "saferetry")
+_LIBRARIES: tuple[Library, ...] = ("PyMongo", "saferetry")
 _TIMES = {0: "never", 1: "once", 2: "twice"}
 
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """What came of a scene.
+    """The result of one scenario with one library. The field names are keys of the JSON report.
 
     Attributes:
-        count: the number in the database.
-        error: the type of the error that the caller got, if any.
-        is_right: whether the number is right, and the caller got no other error than a refusal.
-        text: all that in words.
-        seconds: how long it took.
+        count: The value found in the database.
+        error: The class name of the exception that reached the caller, if any.
+        is_right: Whether `count` is correct and no error but `RetryRefusedError` was raised.
+        text: A human-readable summary.
+        seconds: The scenario's duration.
     """
 
     count: int
@@ -42,85 +43,112 @@ class Result:
     seconds: float
 
 
-def run(*, every_scene: bool, report: Path | None) -> int:
-    """Play the scenes, print what came of them, and return in how many saferetry was wrong.
+_Results = dict[Scenario, dict[Library, Result]]
+
+
+def run(*, include_extra: bool, report: Path | None) -> int:
+    """Run the scenarios, print the results, and return how many of them saferetry failed.
 
     Args:
-        every_scene: whether to play `MORE_SCENES` too.
-        report: a file for the same as JSON.
+        include_extra: Whether to run `EXTRA_SCENARIOS` too.
+        report: A file to write the results to as JSON.
 
     Raises:
-        LabError: there is no mongod, or a fault did not take place.
+        LabError: mongod could not be started, or a fault was not injected.
     """
-    scenes = SCENES + MORE_SCENES if every_scene else SCENES
-    logging.getLogger("saferetry").addHandler(
-        logging.NullHandler()
-    )  # what it would warn of is told here
+    scenarios = SCENARIOS + EXTRA_SCENARIOS if include_extra else SCENARIOS
+    # Keep saferetry's warnings off stderr: the demo reports the same faults itself.
+    logging.getLogger("saferetry").addHandler(logging.NullHandler())
     console = Console(highlight=False, soft_wrap=True)
-    told = []
-    with Mongod() as mongod, ThreadPoolExecutor(len(scenes) * len(_WAYS)) as pool:
-        version = mongod.version
+    with Mongod() as mongod:
+        server_version = mongod.version
         console.print(
-            f"mongod {version}. Each scene runs the same code with PyMongo {pymongo.version} and saferetry.\n"
-            "A call that the network lets down is tried three times, as people do.\n"
+            f"mongod {server_version}. Each scenario runs the same code with "
+            f"PyMongo {pymongo.version} and saferetry.\n"
+            "Like many applications, the code makes up to three attempts on network errors.\n"
         )
-        playing = [[pool.submit(play, scene, way, mongod) for way in _WAYS] for scene in scenes]
-        for number, (scene, futures) in enumerate(zip(scenes, playing, strict=True), 1):
-            with console.status(scene.title):
-                results = dict(zip(_WAYS, (future.result() for future in futures), strict=True))
-            console.print(f"[bold]{number}. {scene.title}[/bold]")
-            for way, result in results.items():
-                mark = "[green]right[/green]" if result.is_right else "[red]WRONG[/red]"
-                console.print(f"   {way:9}  {mark}  {result.text}")
-            told.append((scene, results))
-    wrong = {way: sum(not results[way].is_right for _, results in told) for way in _WAYS}
+        results = _run_concurrently(scenarios, mongod, console)
+
+    failures = _count_failures(results)
     console.print(
-        f"\n[bold]PyMongo wrong in {wrong['PyMongo']} of {len(scenes)}, saferetry in {wrong['saferetry']}[/bold]"
+        f"\n[bold]PyMongo failed {failures['PyMongo']} of {len(scenarios)} scenarios, "
+        f"saferetry failed {failures['saferetry']}[/bold]"
     )
     if report is not None:
-        rows = [
-            {"scene": scene.play.__name__, "title": scene.title, "right": scene.right}
-            | {way: asdict(result) for way, result in results.items()}
-            for scene, results in told
-        ]
-        report.write_text(
-            json.dumps(
-                {"mongod": version, "pymongo": pymongo.version, "wrong": wrong, "scenes": rows},
-                indent=2,
-            )
-        )
-    return wrong["saferetry"]
+        _write_report(report, server_version, results)
+    return failures["saferetry"]
 
 
-def play(scene: Scene, way: str, mongod: Mongod) -> Result:
-    """Play one scene in a database of its own.
+def _run_concurrently(scenarios: Sequence[Scenario], mongod: Mongod, console: Console) -> _Results:
+    """Start all scenarios at once, and print their results in order as they become available."""
+    results: _Results = {}
+    with ThreadPoolExecutor(len(scenarios) * len(_LIBRARIES)) as pool:
+        futures = {
+            (scenario, library): pool.submit(_run_scenario, scenario, library, mongod)
+            for scenario in scenarios
+            for library in _LIBRARIES
+        }
+        for number, scenario in enumerate(scenarios, 1):
+            with console.status(scenario.title):
+                results[scenario] = {
+                    library: futures[scenario, library].result() for library in _LIBRARIES
+                }
+            console.print(f"[bold]{number}. {scenario.title}[/bold]")
+            for library, result in results[scenario].items():
+                verdict = "[green]pass[/green]" if result.is_right else "[red]FAIL[/red]"
+                console.print(f"   {library:9}  {verdict}  {result.text}")
+    return results
 
-    Args:
-        scene: what happens.
-        way: "PyMongo" or "saferetry".
-        mongod: the server.
-    """
-    name = f"{scene.play.__name__}_{way}".lower()
-    began = time.monotonic()
+
+def _run_scenario(scenario: Scenario, library: Library, mongod: Mongod) -> Result:
+    """Run one scenario with one library, using a separate database and proxy."""
+    name = f"{scenario.run.__name__}_{library}".lower()
+    started = time.monotonic()
     error: Exception | None = None
-    with Proxy(mongod.port) as network, mongod.direct() as observer:
-        shop = Shop(f"{network.uri(name, appName=name)}{scene.options}", way)
+    with Proxy(mongod.port) as proxy, mongod.direct() as observer:
+        shop = Shop(proxy.uri(name, appName=name) + scenario.uri_options, library)
         with shop.client:
             try:
-                scene.play(shop, network)
+                scenario.run(shop, proxy)
             except (PyMongoError, SafeRetryError) as exc:
                 error = exc
-            network.recover()
+            proxy.recover()
         wait_until_idle(observer, name)
-        count = scene.count(observer[name])
-    is_refusal = isinstance(error, RetryRefusedError)
-    text = scene.outcome.format(count=count, times=_TIMES.get(count, f"{count} times"))
+        count = scenario.count(observer[name])
+
+    retry_refused = isinstance(error, RetryRefusedError)
+    text = scenario.outcome.format(count=count, times=_TIMES.get(count, f"{count} times"))
     if error:
-        text += f"; {'to do it again was refused' if is_refusal else 'the caller got an error'} ({type(error).__name__})"
+        explanation = "the retry was refused" if retry_refused else "the caller got an error"
+        text += f"; {explanation} ({type(error).__name__})"
     return Result(
-        count,
-        type(error).__name__ if error else None,
-        count == scene.right and (error is None or is_refusal),
-        text,
-        round(time.monotonic() - began, 1),
+        count=count,
+        error=type(error).__name__ if error else None,
+        is_right=count == scenario.expected and (error is None or retry_refused),
+        text=text,
+        seconds=round(time.monotonic() - started, 1),
     )
+
+
+def _count_failures(results: _Results) -> dict[Library, int]:
+    return {
+        library: sum(not by_library[library].is_right for by_library in results.values())
+        for library in _LIBRARIES
+    }
+
+
+def _write_report(path: Path, server_version: str, results: _Results) -> None:
+    """Write the results as JSON. Programs read this file, so its keys must stay stable."""
+    rows = []
+    for scenario, by_library in results.items():
+        row = {"scene": scenario.run.__name__, "title": scenario.title, "right": scenario.expected}
+        for library, result in by_library.items():
+            row[library] = asdict(result)
+        rows.append(row)
+    report = {
+        "mongod": server_version,
+        "pymongo": pymongo.version,
+        "wrong": _count_failures(results),
+        "scenes": rows,
+    }
+    path.write_text(json.dumps(report, indent=2))

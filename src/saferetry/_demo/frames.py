@@ -1,29 +1,30 @@
-"""MongoDB wire frames, as far as a proxy must understand them."""
+"""Minimal parsing of MongoDB wire protocol messages, for the fault-injecting proxy."""
 
 from __future__ import annotations
 
 import socket
 import struct
 from dataclasses import dataclass
-from typing import Any
 
 import bson
 
 _HEADER = struct.Struct("<iiii")  # messageLength, requestID, responseTo, opCode
-_OP_QUERY = 2004  # only handshakes are still sent so
+_OP_QUERY = 2004  # legacy opcode, used only for handshakes
 _OP_MSG = 2013
 _BODY_SECTION = 0
-_HANDSHAKES = frozenset({"hello", "isMaster", "ismaster"})
+_MAX_READ_BYTES = 1 << 20
+
+HELLO_COMMANDS = frozenset({"hello", "isMaster", "ismaster"})
 
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One whole message.
+    """A complete wire protocol message.
 
     Attributes:
-        data: all of its bytes, header included.
-        request_id: chosen by the sender.
-        response_to: in a reply, the request_id it answers.
+        data: The raw message, including its header.
+        request_id: The identifier chosen by the sender.
+        response_to: In a reply, the `request_id` of the request.
     """
 
     data: bytes
@@ -33,55 +34,58 @@ class Frame:
 
     @property
     def command(self) -> str:
-        """The first key of the command document; "" if this is no OP_MSG (compressed frames are not read)."""
+        """The command name, or "" for any opcode other than OP_MSG, including OP_COMPRESSED."""
         start = self._body_start()
         if start is None:
             return ""
-        first_key = (
-            start + 5
-        )  # int32 length of the document, one byte for the type of its first element
+        # Skip the document's int32 length and the type byte of its first element.
+        first_key = start + 5
         return self.data[first_key : self.data.index(b"\0", first_key)].decode()
 
     @property
     def is_handshake(self) -> bool:
-        """Whether it is a hello in any spelling; those carry client metadata that could look like anything."""
-        return self._op_code == _OP_QUERY or self.command in _HANDSHAKES
+        """Whether the message is a `hello` or legacy hello.
+
+        Handshakes carry arbitrary client metadata, which could match a fault's filter by accident.
+        """
+        return self._op_code == _OP_QUERY or self.command in HELLO_COMMANDS
 
     @property
-    def says_ok(self) -> bool:
-        """Whether it is a reply with ok: 1."""
+    def is_ok_reply(self) -> bool:
+        """Whether the message is a reply with `ok: 1`."""
         start = self._body_start()
         if start is None:
             return False
         length = int.from_bytes(self.data[start : start + 4], "little")
-        body: dict[str, Any] = bson.decode(self.data[start : start + length])
+        body: dict[str, object] = bson.decode(self.data[start : start + length])
         return bool(body.get("ok"))
 
     def _body_start(self) -> int | None:
+        """Return the offset of the OP_MSG body document, or None for other opcodes."""
         if self._op_code != _OP_MSG:
             return None
-        position = _HEADER.size + 4  # the flags
+        position = _HEADER.size + 4  # skip flagBits
         while self.data[position] != _BODY_SECTION:  # document sequences may come before the body
             position += 1 + int.from_bytes(self.data[position + 1 : position + 5], "little")
         return position + 1
 
 
 def read_frame(connection: socket.socket) -> Frame | None:
-    """Read one frame; None when the other side has closed."""
+    """Read one message, or return None if the peer has closed the connection."""
     header = _read_exactly(connection, _HEADER.size)
     if header is None:
         return None
     length, request_id, response_to, op_code = _HEADER.unpack(header)
-    rest = _read_exactly(connection, length - _HEADER.size)
-    if rest is None:
+    payload = _read_exactly(connection, length - _HEADER.size)
+    if payload is None:
         return None
-    return Frame(header + rest, request_id, response_to, op_code)
+    return Frame(header + payload, request_id, response_to, op_code)
 
 
 def _read_exactly(connection: socket.socket, size: int) -> bytes | None:
     data = bytearray()
     while len(data) < size:
-        chunk = connection.recv(min(size - len(data), 1 << 20))
+        chunk = connection.recv(min(size - len(data), _MAX_READ_BYTES))
         if not chunk:
             return None
         data += chunk

@@ -1,4 +1,4 @@
-"""A mongod of our own: started on loopback, killed, restarted, and gone when we are."""
+"""A temporary mongod on loopback that can be paused, killed and restarted."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from pymongo.errors import AutoReconnect, ConfigurationError, OperationFailure
 from saferetry._demo.binaries import find_mongod, library_environment
 from saferetry._demo.process import LabError, Process, free_port
 
-_PATIENCE = 60.0  # seconds until it must take writes
+_STARTUP_TIMEOUT = 60.0  # seconds
 _NOT_YET_INITIALIZED = 94
 
 
 class Mongod:
-    """A mongod on 127.0.0.1 with test commands on, in a temporary folder, while the context is open.
+    """A context manager that runs mongod on 127.0.0.1, with a temporary data directory.
 
-    Its methods may be called from any thread, from one at a time.
+    Test commands are enabled. Methods may be called from any thread, but not concurrently.
 
     Attributes:
-        port: its TCP port, the same after a restart.
+        port: The server's TCP port, which stays the same across restarts.
 
     Example:
         with Mongod() as mongod:
@@ -42,14 +42,15 @@ class Mongod:
         extra_args: Sequence[str] = (),
         binary: Path | None = None,
     ) -> None:
-        """Describe the server; entering the context starts it.
+        """Configure the server; entering the context starts it.
 
         Args:
-            replica_set: name of the replica set that it is the only member of; None for a standalone.
-            initiate: whether to make it that. If not (see `ReplicaSet`) a start is over when the server answers.
-            parameters: server parameters (`--setParameter name=value`).
-            extra_args: more command line arguments, e.g. `["--auth", "--keyFile", path]`.
-            binary: the mongod to run; by default the one that `find_mongod` chooses.
+            replica_set: The replica set name, or None for a standalone.
+            initiate: Whether to initiate a single-member replica set. If false, the caller
+                initiates the set, and startup waits only until the server responds.
+            parameters: Server parameters (`--setParameter name=value`).
+            extra_args: Additional command line arguments, e.g. `["--auth", "--keyFile", path]`.
+            binary: The mongod to run. Defaults to the result of `find_mongod`.
         """
         self.port = free_port()
         self._replica_set = replica_set
@@ -63,10 +64,10 @@ class Mongod:
         self._binary = binary or find_mongod()
 
     def __enter__(self) -> Self:
-        self._folder = TemporaryDirectory(prefix="saferetry-mongod-", ignore_cleanup_errors=True)
-        folder = Path(self._folder.name)
+        self._directory = TemporaryDirectory(prefix="saferetry-mongod-", ignore_cleanup_errors=True)
+        directory = Path(self._directory.name)
         self._process = Process(
-            self._command(folder), folder / "log", library_environment(self._binary)
+            self._command(directory), directory / "log", library_environment(self._binary)
         )
         try:
             self.restart()
@@ -81,12 +82,12 @@ class Mongod:
         exc: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self.kill()  # nothing of it is kept, so there is no reason for a slow, clean shutdown
-        self._folder.cleanup()
+        self.kill()  # the data is discarded, so a slow, clean shutdown is unnecessary
+        self._directory.cleanup()
 
     @property
     def uri(self) -> str:
-        """The connection string; it has a query part, so `uri + "&socketTimeoutMS=500"` is one too."""
+        """The connection string. More options can be appended: `uri + "&socketTimeoutMS=500"`."""
         options = (
             f"replicaSet={self._replica_set}" if self._replica_set else "directConnection=true"
         )
@@ -99,50 +100,45 @@ class Mongod:
             return str(client.server_info()["version"])
 
     def direct(self) -> MongoClient[dict[str, Any]]:
-        """Return a plain client of this server alone, whatever it is in its set; the caller closes it."""
+        """Return a PyMongo client with a direct connection to the server. The caller closes it."""
         return MongoClient(
             "127.0.0.1", self.port, directConnection=True, serverSelectionTimeoutMS=2000
         )
 
     def restart(self) -> None:
-        """Start it again, killed or not, on the same port and data; return when it takes writes.
+        """Kill the server if it is running, start it on the same port and data, and wait for it.
 
         Raises:
-            LabError: it ended or took no writes in time; the end of its log is in the message.
+            LabError: The server exited or did not become writable in time. The message ends with
+                the log tail.
         """
         self.kill()
         self._process.start()
-        self._process.wait_for_port(self.port, _PATIENCE)
-        deadline = time.monotonic() + _PATIENCE
+        self._process.wait_for_port(self.port, _STARTUP_TIMEOUT)
+        deadline = time.monotonic() + _STARTUP_TIMEOUT
         with self.direct() as client:
             while not self._is_ready(client):
-                self._process.check()
+                self._process.check_running()
                 if time.monotonic() > deadline:
                     raise LabError(
-                        f"mongod takes no writes after {_PATIENCE:g} s:\n{self._process.last_words()}"
+                        f"mongod is not writable after {_STARTUP_TIMEOUT:g} s:\n"
+                        f"{self._process.log_tail()}"
                     )
                 time.sleep(0.02)
 
     def kill(self) -> None:
-        """Kill it with SIGKILL, as a machine that loses power would; `restart()` finds its data."""
+        """Send SIGKILL to simulate a crash. The data is kept for `restart()`."""
         self._process.kill()
 
     @contextmanager
     def pause(self) -> Iterator[None]:
-        """Let it stand still: connections stay open, nothing is answered, until the context ends."""
+        """Suspend the server within the context. Its connections stay open but get no replies."""
         with self._process.pause():
             yield
 
-    def _command(self, folder: Path) -> list[str]:
-        command = [
-            str(self._binary),
-            "--dbpath",
-            str(folder),
-            "--bind_ip",
-            "127.0.0.1",
-            "--port",
-            str(self.port),
-        ]
+    def _command(self, directory: Path) -> list[str]:
+        command = [str(self._binary), "--dbpath", str(directory)]
+        command += ["--bind_ip", "127.0.0.1", "--port", str(self.port)]
         command += ["--nounixsocket", "--wiredTigerCacheSizeGB", "0.25"]
         if self._replica_set:
             command += ["--replSet", self._replica_set, "--oplogSize", "256"]
@@ -151,8 +147,9 @@ class Mongod:
         return [*command, *self._extra_args]
 
     def _is_ready(self, client: MongoClient[dict[str, Any]]) -> bool:
+        """Return whether startup is complete, initiating the replica set if necessary."""
         try:
-            hello = client.admin.command("isMaster")  # 4.2 knows no hello
+            hello = client.admin.command("isMaster")  # MongoDB 4.2 may not support hello
             if self._initiate and self._replica_set and not hello.get("setName"):
                 member = {"_id": 0, "host": f"127.0.0.1:{self.port}"}
                 client.admin.command(

@@ -1,4 +1,4 @@
-"""What a server is doing for one client, by $currentOp."""
+"""Inspects a client's in-flight operations with `$currentOp`."""
 
 from __future__ import annotations
 
@@ -8,62 +8,62 @@ from typing import Any
 
 from pymongo import MongoClient
 
-Client = MongoClient[dict[str, Any]]
+from saferetry._demo.frames import HELLO_COMMANDS
 
-_HANDSHAKES = frozenset({"hello", "isMaster", "ismaster"})
+Client = MongoClient[dict[str, Any]]
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """One operation that the server runs at present.
+    """An operation that is in flight on the server.
 
     Attributes:
-        command: its name, e.g. "insert".
-        namespace: "database.collection"; "database.$cmd" before the command was looked at.
-        in_engine: whether it is at work, or held by a failpoint. If not it waits until another operation of its
-            session is done, and has done nothing so far.
+        command: The command name, e.g. "insert".
+        namespace: "database.collection", or "database.$cmd" until the command has been parsed.
+        is_executing: Whether the operation is running or held by a failpoint. Otherwise it is
+            waiting for another operation to release its session, and has had no effect yet.
     """
 
     command: str
     namespace: str
-    in_engine: bool
+    is_executing: bool
 
 
 def running(client: Client, app_name: str) -> list[Operation]:
-    """Return the operations of the clients with this appName, their server monitoring aside.
+    """Return the in-flight operations of an application, excluding server monitoring.
 
     Args:
-        client: a plain client with another appName.
-        app_name: of the clients looked at.
+        client: A PyMongo client with a different `appName`.
+        app_name: The `appName` of the clients to inspect.
     """
     pipeline: list[dict[str, Any]] = [
         {"$currentOp": {"allUsers": True}},
         {"$match": {"appName": app_name, "active": True}},
     ]
-    operations = [_operation(document) for document in client.admin.aggregate(pipeline)]
-    return [operation for operation in operations if operation.command not in _HANDSHAKES]
+    operations = [_parse_operation(document) for document in client.admin.aggregate(pipeline)]
+    return [operation for operation in operations if operation.command not in HELLO_COMMANDS]
 
 
 def wait_until_idle(client: Client, app_name: str, timeout: float = 30.0) -> None:
-    """Wait until the server runs nothing for the clients with this appName, in two looks 50 ms apart.
+    """Wait until two polls, 50 ms apart, find no in-flight operation for `app_name`.
 
-    One look is not enough: a command may still be on its way to the server.
+    One poll is not enough, because a command may still be on its way to the server.
 
     Raises:
-        TimeoutError: there was something during all of `timeout` seconds.
+        TimeoutError: Operations were still in flight after `timeout` seconds.
     """
     deadline = time.monotonic() + timeout
-    before: list[Operation] | None = None
-    while (now := running(client, app_name)) or before != []:
+    previous: list[Operation] | None = None
+    while (current := running(client, app_name)) or previous != []:
         if time.monotonic() > deadline:
-            raise TimeoutError(f"after {timeout:g} s the server still runs {now}")
-        before = now
+            raise TimeoutError(f"after {timeout:g} s the server is still running {current}")
+        previous = current
         time.sleep(0.05)
 
 
-def _operation(document: dict[str, Any]) -> Operation:
+def _parse_operation(document: dict[str, Any]) -> Operation:
     command = document.get("command", {})
-    # Measured on 4.4, 5.0 and 6.0: a write with a transaction number that has its session checked out shows `transaction`;
-    # one that waits for the session does not. One without a number never waits for its session.
-    in_engine = "transaction" in document or "txnNumber" not in command
-    return Operation(next(iter(command), ""), document.get("ns", ""), in_engine)
+    # Observed on 4.4, 5.0 and 6.0: a write with a txnNumber reports `transaction` only once it has
+    # checked out its session. A write without a txnNumber never waits for its session.
+    is_executing = "transaction" in document or "txnNumber" not in command
+    return Operation(next(iter(command), ""), document.get("ns", ""), is_executing)

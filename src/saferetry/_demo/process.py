@@ -1,4 +1,4 @@
-"""Servers as child processes: started on loopback, paused, killed, and gone when we are."""
+"""Runs servers as child processes that can be paused and killed."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from pathlib import Path
 
-_PORTS = range(
-    20_000, 32_000
-)  # below those that outgoing connections get: a killed server finds its port free again
+# Below the ephemeral range, so that no outgoing connection takes the port of a restarting server.
+_PORTS = range(20_000, 32_000)
+_LOG_TAIL_LINES = 15
 
-# Runs in place of the command and becomes it. PR_SET_PDEATHSIG (1) survives execv; doing it here rather than in a
-# preexec_fn keeps fork safe in a process that has threads.
-_LEASH = """
+# Sets PR_SET_PDEATHSIG (1), which survives execv, and then executes the real command. Doing this in
+# a preexec_fn would make fork unsafe in a multithreaded process.
+_DIE_WITH_PARENT = """
 import ctypes, os, signal, sys
 ctypes.CDLL(None).prctl(1, signal.SIGKILL)
 if os.getppid() != int(sys.argv[1]):
-    sys.exit("the parent is gone")
+    sys.exit("the parent process has exited")
 os.execv(sys.argv[2], sys.argv[2:])
 """
 
 
 class LabError(RuntimeError):
-    """A server of the lab could not be found or started, or did not do its part."""
+    """A demo or test server could not be found or started, or did not behave as arranged."""
 
 
 def free_port() -> int:
-    """Return a TCP port of 127.0.0.1 that nobody listens on."""
+    """Return an unused TCP port on 127.0.0.1."""
     while True:
         port = _PORTS.start + secrets.randbelow(len(_PORTS))
         with socket.socket() as probe:
@@ -47,17 +47,17 @@ def free_port() -> int:
 
 
 class Process:
-    """A program that we start and end; on Linux it never runs longer than this process."""
+    """A restartable child process. On Linux it never outlives its parent."""
 
     def __init__(
         self, command: Sequence[str], log: Path, environment: Mapping[str, str] | None = None
     ) -> None:
-        """Describe it.
+        """Configure the process without starting it.
 
         Args:
-            command: the program's absolute path and its arguments.
-            log: a file that its output is added to.
-            environment: variables added to ours.
+            command: The program's absolute path and its arguments.
+            log: The file that stdout and stderr are appended to.
+            environment: Variables to add to the inherited environment.
         """
         self._name = Path(command[0]).name
         self._command = command
@@ -66,13 +66,14 @@ class Process:
         self._popen: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start it.
+        """Start the process.
 
         Raises:
-            LabError: it could not be started.
+            LabError: The process could not be started.
         """
         started: Future[subprocess.Popen[bytes]] = Future()
-        # The kernel ends the child when the *thread* that forked it ends (prctl(2)), so it gets a thread that lives as long.
+        # The kernel kills the child when the *thread* that forked it exits (see prctl(2)), so it is
+        # forked from a dedicated thread that waits for it.
         threading.Thread(target=self._run, args=(started,), name=self._name, daemon=True).start()
         try:
             self._popen = started.result()
@@ -80,14 +81,14 @@ class Process:
             raise LabError(f"{self._name} could not be started: {exc}") from exc
 
     def wait_for_port(self, port: int, timeout: float) -> None:
-        """Wait until it accepts connections.
+        """Wait up to `timeout` seconds for the process to accept connections on `port`.
 
         Raises:
-            LabError: it ended, or did not in `timeout` seconds; the end of its log is in the message.
+            LabError: The process exited or the wait timed out. The message ends with the log tail.
         """
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline:
-            self.check()
+            self.check_running()
             try:
                 socket.create_connection(("127.0.0.1", port), timeout=1.0).close()
             except OSError:
@@ -95,21 +96,21 @@ class Process:
             else:
                 return
         raise LabError(
-            f"{self._name} accepts no connections after {timeout:g} s:\n{self.last_words()}"
+            f"{self._name} is not accepting connections after {timeout:g} s:\n{self.log_tail()}"
         )
 
-    def check(self) -> None:
-        """Raise a LabError with the end of its log if it has ended."""
+    def check_running(self) -> None:
+        """Raise a `LabError` with the log tail if the process has exited."""
         if self._popen is None or self._popen.poll() is not None:
-            raise LabError(f"{self._name} has ended:\n{self.last_words()}")
+            raise LabError(f"{self._name} has exited:\n{self.log_tail()}")
 
-    def last_words(self) -> str:
-        """Return the last lines of its output."""
-        return "\n".join(self._log.read_text(errors="replace").splitlines()[-15:])
+    def log_tail(self) -> str:
+        """Return the last lines of the process's output."""
+        return "\n".join(self._log.read_text(errors="replace").splitlines()[-_LOG_TAIL_LINES:])
 
     @contextmanager
     def pause(self) -> Iterator[None]:
-        """Let it stand still: connections stay open, nothing is answered."""
+        """Suspend the process within the context. Its connections stay open but get no replies."""
         self._signal(signal.SIGSTOP)
         try:
             yield
@@ -117,7 +118,7 @@ class Process:
             self._signal(signal.SIGCONT)
 
     def kill(self) -> None:
-        """End it at once, as a machine that loses power would. May be called again."""
+        """Send SIGKILL to simulate a crash, and wait for the process to exit. Idempotent."""
         self._signal(signal.SIGKILL)
         if self._popen is not None:
             self._popen.wait()
@@ -129,7 +130,15 @@ class Process:
     def _run(self, started: Future[subprocess.Popen[bytes]]) -> None:
         command = list(self._command)
         if sys.platform == "linux":
-            command = [sys.executable, "-I", "-S", "-c", _LEASH, str(os.getpid()), *command]
+            command = [
+                sys.executable,
+                "-I",
+                "-S",
+                "-c",
+                _DIE_WITH_PARENT,
+                str(os.getpid()),
+                *command,
+            ]
         try:
             with self._log.open("ab") as output:
                 process = subprocess.Popen(
@@ -138,7 +147,7 @@ class Process:
                     stdin=subprocess.DEVNULL,
                     stdout=output,
                     stderr=output,
-                    start_new_session=True,  # Ctrl-C is for us; we end it ourselves
+                    start_new_session=True,  # Ctrl-C reaches only the parent, which cleans up
                 )
         except OSError as exc:
             started.set_exception(exc)

@@ -1,4 +1,4 @@
-"""A network between a client and mongod that loses replies, cuts messages and falls silent on demand."""
+"""A TCP proxy that injects network faults between a client and mongod."""
 
 from __future__ import annotations
 
@@ -16,15 +16,21 @@ Mode = Literal[
     "close", "drop_reply", "cut", "delay", "delay_reply", "silent", "refuse_hello", "refuse_new"
 ]
 
-_WHOLE_NETWORK: frozenset[Mode] = frozenset({"silent", "refuse_hello", "refuse_new"})
+_NETWORK_MODES: frozenset[Mode] = frozenset({"silent", "refuse_hello", "refuse_new"})
 
 
 @dataclass(frozen=True, slots=True)
 class Strike:
-    """What befalls one command; see `Proxy`."""
+    """A fault to inject into one command.
+
+    Attributes:
+        mode: One of the per-command modes described in `Proxy`.
+        delay: The delay in seconds, for "delay" and "delay_reply".
+        on_hit: Called when the fault is injected, before the client can observe it.
+    """
 
     mode: Mode = "close"
-    delay: float = 0.0  # seconds
+    delay: float = 0.0
     on_hit: Callable[[], object] | None = None
 
 
@@ -32,24 +38,29 @@ Script = Callable[[str, bytes], Strike | None]
 
 
 class Proxy:
-    """A proxy on 127.0.0.1, before the mongod at `target_port`, while the context is open. Thread-safe.
+    """A context manager that proxies a port on 127.0.0.1 to a local mongod. Thread-safe.
 
-    Modes that are applied to commands, never to a hello:
+    Per-command modes, which never apply to `hello`:
 
-    - "close": the command is executed, its reply is thrown away, the connection is closed: a lost reply.
-    - "drop_reply": the same, but the connection stays open, so that the client's socket timeout strikes.
-    - "cut": the server gets the first half of the command, then the connection is closed: never executed.
-    - "delay": the command reaches the server `delay` seconds late, even if the client has left meanwhile.
-    - "delay_reply": the reply reaches the client `delay` seconds late.
+    - "close": the server executes the command; the reply is dropped and the connection closed.
+    - "drop_reply": as "close", but the connection stays open until the client's socket timeout.
+    - "cut": the connection is closed halfway through the command, so it is never executed.
+    - "delay": the command arrives `delay` seconds late, even if the client has disconnected.
+    - "delay_reply": the reply arrives `delay` seconds late.
 
-    Modes of the whole network, until `recover()`:
+    Network-wide modes, which last until `recover()`:
 
-    - "silent": nothing is forwarded, connections stay open.
-    - "refuse_hello": no hello is answered; other commands on old connections are.
-    - "refuse_new": each n-th new connection (`every`) is closed at once, as some load balancers do.
+    - "silent": nothing is forwarded, but connections stay open.
+    - "refuse_hello": `hello` gets no reply; other commands on established connections do.
+    - "refuse_new": every n-th new connection (`every`) is closed, as some load balancers do.
 
-    A lost reply must be lost twice (`times=2`), or the driver's own second try hides it. Connections that compress are
-    forwarded but not understood.
+    Drop a reply twice (`times=2`), or the driver's own retry hides the fault. Compressed messages
+    are forwarded without being parsed.
+
+    Attributes:
+        port: The port that the proxy listens on.
+        hits: The number of per-command faults injected since the proxy was last configured. A
+            fault on a reply counts only if the reply has `ok: 1`.
 
     Example:
         with Proxy(mongod.port, command="insert", times=2) as proxy:
@@ -69,12 +80,11 @@ class Proxy:
         delay: float = 0.0,
         on_hit: Callable[[], object] | None = None,
     ) -> None:
-        """Describe the proxy; the arguments after the port are those of `arm`."""
+        """Configure a proxy for the mongod at `target_port`. See `arm` for the other arguments."""
         self._target_port = target_port
         self._lock = threading.Lock()
         self._closing = threading.Event()
         self._links: set[_Link] = set()
-        self._connections = 0
         self.arm(
             needle, mode, times, command=command, skip=skip, every=every, delay=delay, on_hit=on_hit
         )
@@ -93,21 +103,20 @@ class Proxy:
         traceback: TracebackType | None,
     ) -> None:
         self._closing.set()
-        socket.create_connection(
-            ("127.0.0.1", self.port)
-        ).close()  # wakes accept() on every platform
+        # Connecting is the portable way to wake a blocked accept().
+        socket.create_connection(("127.0.0.1", self.port)).close()
         self._acceptor.join()
         self._listener.close()
         for link in self._open_links():
-            link.shut()
+            link.shutdown()
             link.thread.join(5.0)
 
     def uri(self, database: str = "", **options: object) -> str:
         """Return the connection string of a direct connection through the proxy.
 
         Args:
-            database: the client's default one.
-            options: more URI options, e.g. `socketTimeoutMS=500`.
+            database: The client's default database.
+            options: Additional URI options, e.g. `socketTimeoutMS=500`.
         """
         query = "".join(f"&{name}={value}" for name, value in options.items())
         return f"mongodb://127.0.0.1:{self.port}/{database}?directConnection=true{query}"
@@ -124,64 +133,67 @@ class Proxy:
         delay: float = 0.0,
         on_hit: Callable[[], object] | None = None,
     ) -> None:
-        """Replace the fault and set `hits` to 0.
+        """Replace the configured fault and reset `hits`.
 
         Args:
-            needle: bytes that must stand somewhere in the command (names, values, BSON).
-            mode: see the class.
-            times: how many matching commands are hit.
-            command: the command's name, e.g. "insert".
-            skip: matching commands that pass before the first one that does not.
-            every: after those only each n-th is hit; with "refuse_new" each n-th new connection.
-            delay: seconds, for "delay" and "delay_reply".
-            on_hit: called when it takes place (the reply has come in, say) and before the client hears of it: to kill
-                and restart the server in between.
+            needle: Match only commands whose raw message contains these bytes.
+            mode: The kind of fault; `Proxy` lists the modes.
+            times: How many times to inject the fault.
+            command: Match only commands with this name, e.g. "insert".
+            skip: How many matching commands to let through first.
+            every: After `skip`, affect only every n-th matching command. With "refuse_new", close
+                every n-th new connection.
+            delay: The delay in seconds, for "delay" and "delay_reply".
+            on_hit: Called when the fault is injected, before the client can observe it. It can,
+                for example, restart the server between a write and its retry.
         """
-        if mode in _WHOLE_NETWORK:
-            self._set(_nothing, mode, every)
+        if mode in _NETWORK_MODES:
+            self._configure(_no_fault, mode, every)
             return
-        strike = Strike(mode, delay, on_hit)
-        seen = 0
+        fault = Strike(mode, delay, on_hit)
+        matches = 0
 
         def script(name: str, frame: bytes) -> Strike | None:
-            nonlocal seen
+            nonlocal matches
             if (command and name != command) or needle not in frame:
                 return None
             with self._lock:
-                seen += 1
-                number, left_over = divmod(seen - skip, every)
-            return strike if 0 < number <= times and not left_over else None
+                matches += 1
+                number, remainder = divmod(matches - skip, every)
+            return fault if 0 < number <= times and not remainder else None
 
-        self._set(script)
+        self._configure(script)
 
     def follow(self, script: Script) -> None:
-        """Ask `script` about each command instead, and set `hits` to 0.
+        """Let a callback choose the fault for each command, and reset `hits`.
 
         Args:
-            script: gets a command's name and its bytes, returns what befalls it or None; called in several threads.
+            script: Takes the command name and the raw message, and returns a fault or None. It is
+                called from several threads.
         """
-        self._set(script)
+        self._configure(script)
 
     def recover(self) -> None:
-        """Forward everything again; connections that swallowed something are closed."""
-        self._set(_nothing)
+        """Stop injecting faults, and close connections that lost messages in a network outage."""
+        self._configure(_no_fault)
         for link in self._open_links():
-            if link.swallowed:
-                link.shut()
+            if link.has_dropped_messages:
+                link.shutdown()
 
-    def _set(self, script: Script, network: Mode | None = None, every: int = 1) -> None:
+    def _configure(self, script: Script, network_mode: Mode | None = None, every: int = 1) -> None:
         with self._lock:
-            self.hits = 0  # faults that took place; a lost reply counts if it said ok: 1
-            self._script, self._network, self._every = script, network, every
+            self.hits = 0
+            self._script = script
+            self._network_mode = network_mode
+            self._every = every
 
     def _accept(self) -> None:
         connections = 0
         while not self._closing.is_set():
             client, _ = self._listener.accept()
             connections += 1
-            if self._closing.is_set() or (
-                self._network == "refuse_new" and connections % self._every == 0
-            ):
+            is_refused = self._network_mode == "refuse_new" and connections % self._every == 0
+            if self._closing.is_set() or is_refused:
                 client.close()
                 continue
             link = _Link(self, client, self._target_port)
@@ -193,56 +205,53 @@ class Proxy:
         with self._lock:
             return list(self._links)
 
-    def _forget(self, link: _Link) -> None:
+    def _remove_link(self, link: _Link) -> None:
         with self._lock:
             self._links.discard(link)
 
-    def _strike_for(self, frame: Frame) -> Strike | None:
+    def _fault_for(self, frame: Frame) -> Strike | None:
         return None if frame.is_handshake else self._script(frame.command, frame.data)
 
-    def _swallows(self, request: Frame | None) -> bool:
-        """Tell whether this request (None: any reply) vanishes at present."""
-        return self._network == "silent" or (
-            self._network == "refuse_hello" and request is not None and request.is_handshake
+    def _should_drop(self, request: Frame | None) -> bool:
+        """Return whether the network-wide mode drops `request`. Pass None for a reply."""
+        return self._network_mode == "silent" or (
+            self._network_mode == "refuse_hello" and request is not None and request.is_handshake
         )
 
-    def _took_place(self, strike: Strike) -> None:
+    def _record_hit(self, fault: Strike) -> None:
         with self._lock:
             self.hits += 1
-        if strike.on_hit is not None:
-            strike.on_hit()
+        if fault.on_hit is not None:
+            fault.on_hit()
 
 
-def _nothing(_command: str, _frame: bytes) -> Strike | None:
+def _no_fault(_command: str, _frame: bytes) -> Strike | None:
     return None
 
 
 class _Link:
-    """A client's connection and the one to the server that belongs to it."""
+    """A client connection paired with its server connection, with a thread for each direction."""
 
     def __init__(self, proxy: Proxy, client: socket.socket, target_port: int) -> None:
-        self.swallowed = False
+        self.has_dropped_messages = False
         self.thread = threading.Thread(target=self._run, name="proxy-link", daemon=True)
         self._proxy = proxy
         self._client = client
         self._server = socket.socket()
         self._target = ("127.0.0.1", target_port)
-        self._awaited: dict[
-            int, Strike
-        ] = {}  # by request id; one thread adds before the other can see the reply
+        # Keyed by request ID. Needs no lock: a fault is added before its request is forwarded, so
+        # before the other thread can see the reply.
+        self._reply_faults: dict[int, Strike] = {}
 
-    def shut(self) -> None:
-        """Make both threads of this link end; safe from any thread and more than once."""
+    def shutdown(self) -> None:
+        """Shut down both sockets, which stops the forwarding threads. Thread-safe, idempotent."""
         for side in (self._client, self._server):
             with contextlib.suppress(OSError):
                 side.shutdown(socket.SHUT_RDWR)
 
     def _run(self) -> None:
-        with (
-            self._client,
-            self._server,
-            contextlib.suppress(OSError),
-        ):  # no server: the client sees its connection closed
+        # If the server is down, the client just sees its connection close.
+        with self._client, self._server, contextlib.suppress(OSError):
             self._server.connect(self._target)
             for side in (self._client, self._server):
                 side.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -252,44 +261,44 @@ class _Link:
             replies.start()
             self._forward_requests()
             replies.join()
-        self._proxy._forget(self)
+        self._proxy._remove_link(self)
 
     def _forward_requests(self) -> None:
         with contextlib.suppress(OSError):
             while frame := read_frame(self._client):
-                if self._proxy._swallows(frame):
-                    self.swallowed = True
+                if self._proxy._should_drop(frame):
+                    self.has_dropped_messages = True
                     continue
-                strike = self._proxy._strike_for(frame)
+                fault = self._proxy._fault_for(frame)
                 data = frame.data
-                if strike is not None and strike.mode == "cut":
+                if fault is not None and fault.mode == "cut":
                     self._server.sendall(data[: len(data) // 2])
-                    self._proxy._took_place(strike)
-                    self.shut()
+                    self._proxy._record_hit(fault)
+                    self.shutdown()
                     return
-                if strike is not None and strike.mode == "delay":
-                    self._proxy._took_place(strike)
-                    self._proxy._closing.wait(strike.delay)
-                elif strike is not None:
-                    self._awaited[frame.request_id] = strike
+                if fault is not None and fault.mode == "delay":
+                    self._proxy._record_hit(fault)
+                    self._proxy._closing.wait(fault.delay)
+                elif fault is not None:
+                    self._reply_faults[frame.request_id] = fault
                 self._server.sendall(data)
-        # Only our sending half: closing both at once could throw away a request the server has not read yet.
+        # Half-close: a full close could discard a request that the server has not read yet.
         with contextlib.suppress(OSError):
             self._server.shutdown(socket.SHUT_WR)
 
     def _forward_replies(self) -> None:
         with contextlib.suppress(OSError):
             while frame := read_frame(self._server):
-                strike = self._awaited.pop(frame.response_to, None)
-                if strike is not None and frame.says_ok:
-                    self._proxy._took_place(strike)
-                if self._proxy._swallows(None):
-                    self.swallowed = True
-                elif strike is None:
+                fault = self._reply_faults.pop(frame.response_to, None)
+                if fault is not None and frame.is_ok_reply:
+                    self._proxy._record_hit(fault)
+                if self._proxy._should_drop(None):
+                    self.has_dropped_messages = True
+                elif fault is None:
                     self._client.sendall(frame.data)
-                elif strike.mode == "delay_reply":
-                    self._proxy._closing.wait(strike.delay)
+                elif fault.mode == "delay_reply":
+                    self._proxy._closing.wait(fault.delay)
                     self._client.sendall(frame.data)
-                elif strike.mode == "close":
+                elif fault.mode == "close":
                     break
-        self.shut()
+        self.shutdown()

@@ -1,0 +1,265 @@
+"""The demo's failure scenarios. Each runs the same code with PyMongo and with saferetry."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass
+from multiprocessing import get_context
+from typing import Any, Literal
+
+import pymongo
+from pymongo import InsertOne, UpdateOne
+from pymongo.database import Database
+from pymongo.errors import AutoReconnect
+
+import saferetry
+from saferetry._demo.process import LabError
+from saferetry._demo.proxy import Proxy
+
+Library = Literal["PyMongo", "saferetry"]
+
+
+class Shop:
+    """The example application's database access, through either PyMongo or saferetry.
+
+    Attributes:
+        client: The chosen library's `MongoClient`.
+        db: The URI's default database.
+        once: saferetry's `@app.once`, or a no-op decorator with PyMongo.
+    """
+
+    def __init__(self, uri: str, library: Library) -> None:
+        self._arguments = (uri, library)
+        self.client: pymongo.MongoClient[dict[str, Any]]
+        self.once: Callable[..., Callable[[Any], Any]]
+        if library == "saferetry":
+            self.client = saferetry.MongoClient(uri)
+            self.once = saferetry.App("shop", self.client).once
+        else:
+            self.client = pymongo.MongoClient(uri)
+            self.once = lambda **_key: lambda function: function
+        self.db = self.client.get_default_database()
+
+    def __reduce__(self) -> tuple[type[Shop], tuple[str, Library]]:
+        """Pickle only the constructor arguments, so that a child process creates its own client."""
+        return Shop, self._arguments
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    """A failure to provoke, and how to check its effect on the database.
+
+    Attributes:
+        run: Runs the scenario on a shop that connects through the given proxy. The function's
+            docstring is the title, and its name identifies the scenario in the JSON report.
+        count: Reads the resulting value from the database.
+        expected: The correct result of `count`.
+        outcome: A template that describes the result. `{count}` is the value as a number, and
+            `{times}` as a frequency such as "once" or "twice".
+        uri_options: Options to append to the client's URI.
+    """
+
+    run: Callable[[Shop, Proxy], None]
+    count: Callable[[Database[dict[str, Any]]], int]
+    expected: int
+    outcome: str
+    uri_options: str = ""
+
+    @property
+    def title(self) -> str:
+        """The one-line description that the demo prints."""
+        return self.run.__doc__ or ""
+
+
+def try_three_times(call: Callable[[], object]) -> None:
+    """Retry `call` after network errors, as many applications do when PyMongo gives up."""
+    for _ in range(2):
+        try:
+            call()
+        except AutoReconnect:
+            continue
+        return
+    call()
+
+
+@contextmanager
+def lost_replies(proxy: Proxy, command: str, times: int) -> Iterator[None]:
+    """Let the server execute `command`, but drop its next `times` replies.
+
+    Raises:
+        LabError: The block ended without that many replies being dropped.
+    """
+    proxy.arm(command=command, times=times)
+    yield
+    if proxy.hits != times:
+        raise LabError(f"expected to drop {times} replies, but dropped {proxy.hits}")
+
+
+def pay(shop: Shop, proxy: Proxy) -> None:
+    """A payment is inserted, but the reply is lost."""
+    with lost_replies(proxy, "insert", 2):  # PyMongo itself retries once
+        try_three_times(lambda: shop.db.payments.insert_one({"order": 7, "amount": 100}))
+
+
+def sell_a_ticket(shop: Shop, proxy: Proxy) -> None:
+    """A ticket sale is counted with $inc, but the reply is lost."""
+    shop.db.concerts.insert_one({"_id": "friday", "sold": 0})
+    with lost_replies(proxy, "update", 2):
+        try_three_times(
+            lambda: shop.db.concerts.update_one({"_id": "friday"}, {"$inc": {"sold": 1}})
+        )
+
+
+def order_through_a_slow_network(shop: Shop, proxy: Proxy) -> None:
+    """An order reaches the server after the client's socket timeout."""
+    # The delay exceeds the socket timeout.
+    proxy.arm(command="insert", mode="delay", delay=1.5, times=5)
+    try_three_times(lambda: shop.db.orders.insert_one({"order": 7}))
+
+
+def pay_interest(shop: Shop, proxy: Proxy) -> None:
+    """update_many adds interest to all accounts, but the reply is lost."""
+    shop.db.accounts.insert_many([{"balance": 1000} for _ in range(5)])
+    with lost_replies(proxy, "update", 1):  # PyMongo itself never retries update_many
+        try_three_times(lambda: shop.db.accounts.update_many({}, {"$inc": {"balance": 10}}))
+
+
+def ship_and_be_killed(shop: Shop, _proxy: Proxy) -> None:
+    """A consumer crashes halfway through a message, which is redelivered."""
+    consumer = get_context("spawn").Process(target=ship, args=(shop, True))
+    consumer.start()
+    consumer.join()
+    ship(shop, crash=False)  # the message was never acknowledged, so it is redelivered
+
+
+def ship(shop: Shop, crash: bool) -> None:  # noqa: FBT001 - Process passes it positionally
+    """Handle the message for order 7. With `crash`, kill the process between the two writes."""
+
+    @shop.once(key="order")
+    def on_order(order: int) -> None:
+        shop.db.parcels.insert_one({"order": order})
+        if crash:
+            os.kill(os.getpid(), signal.SIGKILL)
+        shop.db.stock.update_one({"_id": "book"}, {"$inc": {"left": -1}})
+
+    on_order(7)
+
+
+def refund_in_two_consumers(shop: Shop, _proxy: Proxy) -> None:
+    """Two consumers process the same message concurrently."""
+
+    @shop.once(key="order")
+    def refund(order: int) -> None:
+        if not shop.db.refunds.find_one({"order": order}):
+            time.sleep(0.2)  # simulates a call to the bank
+            shop.db.refunds.insert_one({"order": order})
+
+    with ThreadPoolExecutor() as consumers:
+        list(consumers.map(refund, [7, 7]))
+
+
+def reset_and_add(shop: Shop, proxy: Proxy) -> None:
+    """An ordered bulk write sets n to 0 and then adds 5, but one reply is lost."""
+    shop.db.points.insert_one({"_id": "ann", "n": 0})
+    with lost_replies(proxy, "update", 1):
+        shop.db.points.bulk_write(
+            [
+                UpdateOne({"_id": "ann"}, {"$set": {"n": 0}}),
+                UpdateOne({"_id": "ann"}, {"$inc": {"n": 5}}),
+            ]
+        )
+
+
+def order_through_a_load_balancer(shop: Shop, proxy: Proxy) -> None:
+    """A load balancer closes every third new connection during ten bulk writes."""
+    proxy.arm(mode="refuse_new", every=3)
+    for order in range(10):
+        time.sleep(0.01)  # exceeds maxIdleTimeMS, which forces a new connection
+        shop.db.orders.bulk_write(
+            [
+                InsertOne({"_id": order, "items": 0}),
+                UpdateOne({"_id": order}, {"$inc": {"items": 1}}),
+                InsertOne({"order": order, "item": "book"}),
+            ]
+        )
+
+
+def ask_again(shop: Shop, _proxy: Proxy) -> None:
+    """A customer resends a request because the response was lost."""
+
+    @shop.once(key="request")
+    def buy_voucher(request: str) -> str:
+        code = uuid.uuid4().hex
+        shop.db.vouchers.insert_one({"request": request, "code": code})
+        return code
+
+    for _ in range(2):  # the first response never reaches the customer
+        shop.db.answers.insert_one({"code": buy_voucher("ann/1")})
+
+
+SCENARIOS = (
+    Scenario(
+        pay,
+        count=lambda db: db.payments.count_documents({}),
+        expected=1,
+        outcome="the customer was charged {times}",
+    ),
+    Scenario(
+        sell_a_ticket,
+        count=lambda db: db.concerts.distinct("sold")[0],
+        expected=1,
+        outcome="the sale was counted {times}",
+    ),
+    Scenario(
+        order_through_a_slow_network,
+        count=lambda db: db.orders.count_documents({}),
+        expected=1,
+        outcome="the order was stored {times}",
+        uri_options="&socketTimeoutMS=1000",
+    ),
+    Scenario(
+        pay_interest,
+        count=lambda db: (db.accounts.distinct("balance")[0] - 1000) // 10,
+        expected=1,
+        outcome="interest was added {times}",
+    ),
+    Scenario(
+        ship_and_be_killed,
+        count=lambda db: db.parcels.count_documents({}),
+        expected=1,
+        outcome="the parcel was sent {times}",
+    ),
+    Scenario(
+        refund_in_two_consumers,
+        count=lambda db: db.refunds.count_documents({}),
+        expected=1,
+        outcome="the customer was refunded {times}",
+    ),
+)
+EXTRA_SCENARIOS = (
+    Scenario(
+        reset_and_add,
+        count=lambda db: db.points.distinct("n")[0],
+        expected=5,
+        outcome="n is {count}",
+    ),
+    Scenario(
+        order_through_a_load_balancer,
+        count=lambda db: db.orders.count_documents({"item": "book"}),
+        expected=10,
+        outcome="{count} orders are complete",
+        uri_options="&maxIdleTimeMS=1",
+    ),
+    Scenario(
+        ask_again,
+        count=lambda db: len(db.answers.distinct("code")),
+        expected=1,
+        outcome="the voucher was sold {times}",
+    ),
+)

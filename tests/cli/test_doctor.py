@@ -1,0 +1,140 @@
+"""`saferetry doctor` reports unsafe deployments and how to fix them."""
+
+import json
+import re
+
+import pymongo
+import pytest
+
+from saferetry._cli.main import main
+from tests.cli.runner import run_cli
+from tests.kafka.conftest import kafka
+from tests.support import Mongod
+from tests.support.driving import short_heartbeats
+
+__all__ = ["kafka", "short_heartbeats"]
+
+PASSWORD = "to/p s:cret@"
+ENCODED_PASSWORD = "to%2Fp+s%3Acret%40"
+
+
+def required_changes(*arguments):
+    """Return doctor's required changes by topic, checking its exit status and password secrecy."""
+    result = run_cli("doctor", *arguments, "--json")
+    assert PASSWORD not in result.output
+    assert ENCODED_PASSWORD not in result.output
+    required = {
+        finding["topic"]: finding["change"]
+        for finding in json.loads(result.output)
+        if finding["is_wrong"]
+    }
+    assert result.exit_code == bool(required)
+    return required
+
+
+def test_well_configured_replica_set_needs_no_change(mongod, admin, kafka, tmp_path):
+    before = admin.test.list_collection_names()
+    settings = tmp_path / "kafka.properties"
+    settings.write_text(
+        f"# for a broker with authentication\nbootstrap.servers = {kafka.address}\n"
+    )
+    uri = mongod.uri.replace("/?", "/test?")
+    result = run_cli(
+        "doctor", f"{uri}&w=majority&socketTimeoutMS=5000", "--facts", "--kafka", str(settings)
+    )
+    assert result.exit_code == 0
+    assert "REQUIRED" not in result.output
+    assert "recommended" not in result.output
+    assert re.search(r"deduplicated retry \[\].*after killSessions \[251\]", result.output)
+    assert admin.test.list_collection_names() == before
+
+
+@pytest.mark.parametrize(
+    ("options", "change"),
+    [
+        ("retryWrites=false", {"writes": "retryWrites"}),
+        ("w=0", {"write concern": "w=majority"}),
+        ("socketTimeoutMS=1000", {}),
+    ],
+)
+def test_only_unsafe_uri_options_require_a_change(mongod, options, change):
+    found = required_changes(f"{mongod.uri}&{options}")
+    assert found.keys() == change.keys()
+    assert all(change[topic] in found[topic] for topic in change)
+
+
+def test_disabled_saferetry_requires_a_change(mongod, monkeypatch):
+    monkeypatch.setenv("SAFERETRY_DISABLED", "true")
+    assert "SAFERETRY_DISABLED" in required_changes(mongod.uri)["writes"]
+
+
+def test_standalone_must_be_converted_to_a_replica_set(standalone):
+    found = required_changes(standalone.uri, "--facts")
+    assert "rs.initiate()" in found["server"]
+    assert "issue" in found["facts"]
+
+
+def test_missing_or_incorrect_ttl_index_is_reported(mongod, admin, database_name):
+    uri = mongod.uri.replace("/?", f"/{database_name}?")
+    records = admin[database_name].saferetry_records
+    records.insert_one({})
+    for _ in range(2):  # first without an index, then with one that has no TTL
+        assert "createIndex" in required_changes(uri)["records"]
+        records.create_index("expires")
+
+
+def test_unreachable_servers_are_reported(monkeypatch):
+    monkeypatch.setattr("saferetry._cli.doctor._TIMEOUT_SECONDS", 0.3)
+    assert required_changes("mongodb://127.0.0.1:1", "--kafka", "127.0.0.1:1").keys() == {
+        "server",
+        "kafka",
+    }
+
+
+@pytest.fixture(scope="module")
+def auth_server(tmp_path_factory):
+    """A server with authentication enabled and a read-only user."""
+    key = tmp_path_factory.mktemp("credentials") / "key"
+    key.write_text("a" * 64)
+    key.chmod(0o600)
+    with Mongod(extra_args=["--auth", "--keyFile", str(key)]) as server:
+        with pymongo.MongoClient(server.uri) as client:
+            client.admin.command("createUser", "root", pwd="root", roles=["root"])
+        with pymongo.MongoClient(server.uri, username="root", password="root") as client:
+            client.admin.command(
+                "createUser", "reader", pwd=PASSWORD, roles=[{"role": "read", "db": "shop"}]
+            )
+        yield server
+
+
+def reader_uri(server):
+    return server.uri.replace("//", f"//reader:{ENCODED_PASSWORD}@").replace(
+        "/?", "/shop?authSource=admin&"
+    )
+
+
+def test_missing_privileges_are_reported_with_the_grant_command(auth_server):
+    uri = reader_uri(auth_server)
+    assert required_changes(uri)["rights"].endswith(
+        'db.getSiblingDB("admin").grantRolesToUser("reader", [{role: "readWrite", db: "shop"}])'
+    )
+
+
+def test_probe_reports_the_role_that_it_needs(auth_server):
+    uri = reader_uri(auth_server)
+    assert "readWrite on shop" in required_changes(uri, "--facts")["facts"]
+
+
+@pytest.mark.parametrize(
+    "credentials", [f"reader:{PASSWORD}", "reader:wrong", f"reader:{ENCODED_PASSWORD}"]
+)
+def test_failed_authentication_does_not_reveal_the_password(auth_server, credentials):
+    uri = auth_server.uri.replace("//", f"//{credentials}@").replace("/?", "/shop?")
+    assert "server" in required_changes(uri)
+
+
+def test_configuration_error_is_reported_without_a_traceback(monkeypatch):
+    monkeypatch.setattr("sys.argv", ["saferetry", "doctor", "mongodb://127.0.0.1"])
+    monkeypatch.setenv("SAFERETRY_RETRY_MS", "soon")
+    with pytest.raises(SystemExit, match="saferetry: .*SAFERETRY_RETRY_MS"):
+        main()
