@@ -1,0 +1,141 @@
+"""The `App.once` decorator, and the errors raised for invalid configuration or usage."""
+
+import inspect
+import pickle
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from pymongo import MongoClient as PlainClient
+
+from saferetry import App, MongoClient
+from saferetry.errors import ConfigurationError
+from tests.support import random_name
+from tests.support.driving import done
+
+
+@App("test_decorator").once(key="key")
+def at_module_level(key: str, amount: int = 0) -> None:
+    """Say what it does."""
+
+
+def test_decorated_function_keeps_its_metadata_and_can_be_pickled():
+    assert pickle.loads(pickle.dumps(at_module_level)) is at_module_level  # noqa: S301 - trusted data
+    assert (at_module_level.__name__, at_module_level.__doc__) == (
+        "at_module_level",
+        "Say what it does.",
+    )
+    assert list(inspect.signature(at_module_level).parameters) == ["key", "amount"]
+    assert inspect.isfunction(at_module_level)
+
+
+URI = "mongodb://127.0.0.1:1/shop"
+
+
+async def coroutine_function(key: str) -> None: ...
+
+
+def plain_function(key: str) -> None: ...
+
+
+def generator(key: str) -> Any:
+    yield key
+
+
+USAGE_ERRORS: dict[str, tuple[Callable[[Any], Any], str]] = {
+    "no name": (lambda app: App(""), "service's name"),
+    "PyMongo's client": (
+        lambda app: App("a", PlainClient(URI, connect=False)),
+        "from saferetry import MongoClient",
+    ),
+    "no database": (lambda app: App("a", MongoClient("127.0.0.1", connect=False)), "database="),
+    "unknown key": (
+        lambda app: app.once(key="order")(plain_function),
+        r"'order', which is no parameter of it \(key\)",
+    ),
+    "unknown same": (
+        lambda app: app.once(key="key", same=("order",))(plain_function),
+        "same names 'order'",
+    ),
+    "generator": (lambda app: app.once(key="key")(generator), "Return a list"),
+    "no function": (
+        lambda app: app.once(key="key")(staticmethod(plain_function)),
+        "below other decorators",
+    ),
+    "retry_on": (
+        lambda app: app.once(key="key", retry_on=ValueError())(plain_function),
+        "types of exceptions",
+    ),
+    "on_failure": (
+        lambda app: app.once(key="key", on_failure=coroutine_function)(plain_function),
+        "both",
+    ),
+    "coroutine function": (
+        lambda app: app.once(key="key")(coroutine_function),
+        "needs an AsyncMongoClient",
+    ),
+    "no key": (lambda app: app.once()(plain_function)("k"), "has no key"),
+    "a float key": (
+        lambda app: app.once(key="key")(plain_function)(1.5),
+        "a key must be .* not float",
+    ),
+    "no client": (lambda app: App("a").once(key="key")(plain_function)("k"), "set app.client"),
+    "an iterator": (
+        lambda app: app.once(key="key")(plain_function)(iter("k")),
+        "key is a str.*iterator.* pass a list",
+    ),
+    "an empty key": (
+        lambda app: app.once(key="key")(plain_function)(b""),
+        "a key must be .* not empty",
+    ),
+    "a key function without parameters": (
+        lambda app: app.once(key=lambda: "k")(plain_function),
+        "must take an argument",
+    ),
+    "same as a string": (
+        lambda app: app.once(key="key", same="key")(plain_function),
+        "same takes names",
+    ),
+    "a topic without parentheses": (
+        lambda app: app.topic(plain_function),
+        r'write @app\.topic\("orders"\)',
+    ),
+    "a batch size of zero": (
+        lambda app: app.topic("orders", together=0),
+        "together is a whole number from 1, not 0",
+    ),
+    "dead letters to the source topic": (
+        lambda app: app.topic("orders", dead_letters="orders"),
+        "another topic, not 'orders'",
+    ),
+    "no worker": (
+        lambda app: app.run("kafka:9092", workers=0),
+        "workers is a whole number from 1, not 0",
+    ),
+    "a dict of settings": (
+        lambda app: MongoClient(URI, saferetry={"retry_ms": 5}),
+        r"Settings\(retry_ms=",
+    ),
+    "a lock": (
+        lambda app: app.once(key=lambda key: "k")(plain_function)(threading.Lock()),
+        "'key' is a lock",
+    ),
+}
+
+
+@pytest.mark.parametrize(("make", "message"), USAGE_ERRORS.values(), ids=USAGE_ERRORS)
+def test_usage_error_says_what_to_change(make, message):
+    wrong = pytest.raises((ConfigurationError, TypeError), match=message)
+    with MongoClient[dict[str, Any]](URI, connect=False) as client, wrong:
+        make(App(random_name("app"), client))
+
+
+async def test_standalone_server_is_refused_with_instructions(service, standalone):
+    service.app.client = service.api.client(standalone.uri.replace("/?", "/shop?"))
+
+    @service.once()
+    async def handle(key: str) -> None: ...
+
+    with pytest.raises(ConfigurationError, match="--replSet"):
+        await done(handle("k"))

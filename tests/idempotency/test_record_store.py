@@ -1,0 +1,86 @@
+"""When and where idempotency records are stored, and when they expire."""
+
+from datetime import UTC, datetime, timedelta
+
+from bson.codec_options import TypeDecoder, TypeRegistry
+
+from tests.support import random_name
+from tests.support.driving import done
+from tests.support.handlers import counting_handler
+
+
+async def test_read_only_call_stores_no_record_and_sends_no_commit(service):
+    @service.once()
+    async def handle(key: str) -> None:
+        await done(service.db.c.find_one({"wanted": key}))
+
+    await done(handle("k"))
+    assert not {"insert", "commitTransaction"} & set(service.log.names())
+
+
+async def test_write_that_matches_nothing_does_not_consume_the_key(service):
+    @service.once("order")
+    async def ship(order: int) -> None:
+        change = {"$set": {"is_shipped": True}}
+        if (
+            await done(
+                service.db.orders.find_one_and_update({"_id": order, "is_paid": True}, change)
+            )
+            is not None
+        ):
+            await service.insert(order)
+
+    service.plain_db.orders.insert_one({"_id": 7})
+    await done(ship(7))
+    service.plain_db.orders.update_one({"_id": 7}, {"$set": {"is_paid": True}})
+    await done(ship(7))
+    await done(ship(7))
+    assert (service.stored(), service.runs) == ([7], 2)
+
+
+async def test_records_are_stored_in_the_current_clients_database(service):
+    @service.once()
+    async def handle(key: str) -> None:
+        await done(service.db.c.insert_one({}))
+
+    await done(handle("k"))
+    other = service.plain_db = service.plain_db.client[random_name("test")]
+    service.connect()
+    await done(handle("k"))
+    assert (len(service.stored()), len(service.stored(collection="saferetry_records"))) == (1, 1)
+    other.client.drop_database(other.name)
+
+
+class UppercaseDecoder(TypeDecoder):
+    """A decoder for a client's type registry."""
+
+    bson_type = str
+
+    def transform_bson(self, value: str) -> str:
+        return value.upper()
+
+
+async def test_record_is_found_despite_the_clients_type_registry(service):
+    service.client_options["type_registry"] = TypeRegistry([UppercaseDecoder()])
+    service.connect()
+
+    @service.once()
+    async def handle(key: str) -> str:
+        await service.insert(key)
+        return "done"
+
+    assert await done(handle("k")) == await done(handle("k")) == "DONE"
+    assert service.runs == 1
+
+
+async def test_record_expires_by_the_servers_clock(service):
+    now = datetime.fromtimestamp(service.plain_db.command("ping")["operationTime"].time, UTC)
+    await done(counting_handler(service)("k"))
+    (expires,) = service.stored("expires", "saferetry_records")
+    assert timedelta(days=14) <= expires.replace(tzinfo=UTC) - now < timedelta(days=14, minutes=1)
+    # The server time that a session receives has a resolution of one second.
+    assert expires.microsecond == 0
+    assert (
+        service.plain_db.saferetry_records.index_information()["expires_1"]["expireAfterSeconds"]
+        == 0
+    )

@@ -1,0 +1,42 @@
+"""Handler results, which are stored in the idempotency record and returned to duplicate calls."""
+
+import threading
+import uuid
+
+import pytest
+
+from tests.support.driving import done
+
+SAMPLE_UUID = uuid.UUID(int=7)
+
+
+async def test_first_and_duplicate_calls_return_the_result_as_decoded_from_bson(service):
+    @service.once()
+    async def handle(key: str) -> object:
+        inserted = await done(service.db.c.insert_one({}))
+        # PyMongo's write results are stored and returned as None.
+        return (1, {"key": SAMPLE_UUID}) if key == "k" else inserted
+
+    assert await done(handle("k")) == await done(handle("k")) == [1, {"key": SAMPLE_UUID}]
+    assert (
+        await done(handle("the driver's result"))
+        is await done(handle("the driver's result"))
+        is None
+    )
+
+
+@pytest.mark.parametrize(
+    ("result", "message"),
+    [(threading.Lock(), "returned a lock"), ("x" * 2**24, "too large")],
+    ids=type,
+)
+async def test_unstorable_result_fails_without_a_retry(service, result, message):
+    @service.once()
+    async def handle(key: str) -> object:
+        await service.insert(1)
+        return result
+
+    with pytest.raises(Exception, match=message):
+        await done(handle("k"))
+    assert service.stored() == []
+    assert service.runs == 1

@@ -1,0 +1,101 @@
+"""A service under test: an `App` whose client connects through a fault-injecting proxy."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import time
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from saferetry import App, Settings
+from tests.conftest import RawClient
+from tests.support import CommandLog, Proxy, random_name
+from tests.support.driving import Api, Work, done
+
+sync_only = pytest.mark.parametrize("api", ["sync"], indirect=True)
+async_only = pytest.mark.parametrize("api", ["async"], indirect=True)
+
+
+class Service:
+    """A randomly named app with its client and database.
+
+    Attributes:
+        api: The PyMongo API under test, sync or async.
+        app: The app that handlers are registered with.
+        client: The app's client. Its commands pass through `proxy` and are recorded in `log`.
+        client_options: Keyword arguments, such as credentials, for each client of the app.
+        db: The database as accessed through `client`, for use in handlers.
+        plain_db: The same database through a plain PyMongo client that bypasses the proxy.
+        runs: How many times the handlers decorated with `once` have run in total.
+    """
+
+    def __init__(
+        self, api: Api, proxy: Proxy, admin: RawClient, database: str, **client_options: Any
+    ) -> None:
+        self.api = api
+        self.proxy = proxy
+        self.plain_db = admin[database]
+        self.client_options = client_options
+        self.app = App(random_name("app"))
+        self.log = CommandLog()
+        self.runs = 0
+        self.connect()
+
+    def connect(self, *, record_ms: int = 30_000, **options: Any) -> None:
+        """Give the app a new client, as after a restart. `options` are added to the URI."""
+        uri = self.proxy.uri(self.plain_db.name, appName=self.app.name, **options)
+        self.client = self.api.client(
+            uri, self.log, saferetry=Settings(record_ms=record_ms), **self.client_options
+        )
+        self.db = self.client[self.plain_db.name]
+        self.app.client = self.client
+
+    def once(self, key: Any = "key", **options: Any) -> Callable[[Work], Callable[..., Any]]:
+        """Decorate a coroutine function as a sync or async handler, and count its runs."""
+
+        def decorate(work: Work) -> Callable[..., Any]:
+            @functools.wraps(work)
+            async def counted(*args: Any, **kwargs: Any) -> Any:
+                self.runs += 1
+                return await work(*args, **kwargs)
+
+            return self.app.once(key=key, **options)(self.api.function(counted))
+
+        return decorate
+
+    async def call_concurrently(self, handle: Callable[..., Any], *keys: Any) -> list[Any]:
+        """Call a handler once per key, in concurrent threads or tasks."""
+
+        async def call(number: int) -> Any:
+            return await done(handle(keys[number]))
+
+        return await self.api.at_once(call, len(keys))
+
+    async def insert(self, _id: Any, collection: str = "c", **fields: Any) -> None:
+        """Insert a document through the app's client."""
+        await done(self.db[collection].insert_one({"_id": _id, **fields}))
+
+    def sleep(self, seconds: float) -> Any:
+        """Sleep in a sync or async handler. Pass the result to `done`."""
+        return asyncio.sleep(seconds) if self.api.is_async else time.sleep(seconds)
+
+    def stored(self, field: str = "_id", collection: str = "c") -> list[Any]:
+        """Return one field of every committed document, sorted by `repr`."""
+        return sorted(
+            (document.get(field) for document in self.plain_db[collection].find()), key=repr
+        )
+
+
+@pytest.fixture
+def service(api: Api, proxy: Callable[..., Proxy], admin: RawClient, database_name: str) -> Service:
+    """A service with its own proxy and database, once for each of the sync and async APIs."""
+    return Service(api, proxy(), admin, database_name)
+
+
+@pytest.fixture
+def replay_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rerun the handler after an abort instead of replaying, as when a read has changed."""
+    monkeypatch.setattr("saferetry.records.statements._MOST", 0)

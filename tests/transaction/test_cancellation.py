@@ -1,0 +1,126 @@
+"""Cancellation of an async call, or of one of its operations."""
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any
+
+import anyio
+import pytest
+
+from tests.support import wait_until_idle
+from tests.support.driving import done
+from tests.support.handlers import fails_early
+from tests.support.service import async_only
+
+Write = Callable[[], Coroutine[Any, Any, None]]
+
+
+async def in_a_gather(write: Write) -> None:
+    with pytest.raises(ValueError):  # noqa: PT011 - raised by `fails_early`
+        await asyncio.gather(write(), fails_early())
+
+
+async def in_a_task_group(write: Write) -> None:
+    with pytest.raises(ExceptionGroup):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(write())
+            group.create_task(fails_early())
+
+
+async def in_a_shield(write: Write) -> None:
+    with suppress(TimeoutError):
+        await asyncio.wait_for(asyncio.shield(write()), 0.01)
+
+
+async def with_a_time_limit(write: Write) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(0.05):
+            await write()
+
+
+@async_only
+@pytest.mark.parametrize("abandon", [in_a_gather, in_a_task_group, in_a_shield, with_a_time_limit])
+async def test_write_cancelled_in_flight_is_applied_at_most_once(service, abandon):
+    @service.once()
+    async def handle(key: str) -> None:
+        await service.insert("first")
+        await abandon(lambda: service.insert(f"second, {service.runs}"))
+
+    service.proxy.arm(b"second", "delay_reply", delay=0.1)
+    try:
+        await handle("k")
+    except TimeoutError:
+        assert service.stored() == []
+    else:
+        assert service.stored() in (["first"], ["first", "second, 1"])
+    assert service.runs == 1
+
+
+@async_only
+async def test_cancellation_kills_the_operation_on_the_server(service):
+    service.plain_db.c.insert_one({"_id": 1})
+
+    @service.once()
+    async def handle(key: str) -> None:
+        await service.db.c.update_one({"$where": "sleep(6000) || true"}, {"$set": {"n": 1}})
+
+    began = time.monotonic()
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0.5):
+            await handle("k")
+    assert time.monotonic() - began < 3
+    wait_until_idle(service.plain_db.client, service.app.name, timeout=2)
+
+
+@async_only
+async def test_call_cancelled_at_any_command_and_repeated_takes_effect_once(service):
+    @service.once()
+    async def handle(key: int) -> None:
+        await service.insert(f"{key}/1")
+        await service.insert(f"{key}/2")
+
+    await handle(1)
+    # Record lookup, two inserts, record insert and commit.
+    for command_index in range(5):
+        service.proxy.arm(mode="delay_reply", skip=command_index, delay=0.2)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(handle(2), 0.1)
+    await handle(2)
+    assert service.stored() == ["1/1", "1/2", "2/1", "2/2"]
+
+
+@async_only
+async def test_anyio_cancellation_ends_the_call_and_releases_its_locks(service):
+    @service.once()
+    async def handle(key: str, seconds: float) -> None:
+        await service.insert(key)
+        await asyncio.sleep(seconds)
+
+    with anyio.move_on_after(0.2) as scope:
+        await handle("k", 60)
+    assert scope.cancelled_caught
+    assert service.stored() == []
+    await asyncio.wait_for(done(service.db.c.insert_one({"_id": "k"})), 2)
+
+
+SLOW_FILTER = {"$where": "sleep(600) || true"}
+
+
+@async_only
+async def test_late_kill_of_a_cancelled_transaction_spares_the_next_write(service):
+    @service.once()
+    async def handle(key: str) -> None:
+        await service.insert(key)
+        # Cancel the call while its transaction is being aborted.
+        asyncio.get_running_loop().call_later(0.1, call.cancel)
+        raise ValueError
+
+    await service.insert("k")
+    call = asyncio.ensure_future(handle("l"))
+    service.proxy.arm(command="killSessions", mode="delay", delay=0.3)
+    with pytest.raises(asyncio.CancelledError):
+        await call
+    await done(service.db.c.update_one(SLOW_FILTER, {"$inc": {"n": 1}}))
+    assert service.stored("n") == [1]

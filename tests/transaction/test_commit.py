@@ -1,0 +1,92 @@
+"""Commits that are aborted, rejected or delayed, or whose outcome is unknown."""
+
+from contextlib import ExitStack
+
+import pytest
+from pymongo.errors import OperationFailure, WTimeoutError
+
+from tests.support import fail_command
+from tests.support.driving import done
+from tests.support.handlers import counting_handler
+
+
+async def test_transaction_killed_at_commit_is_replayed(service, admin):
+    def end() -> None:
+        admin.admin.command("killSessions", [service.log.commands("insert")[-1]["lsid"]])
+
+    handle = counting_handler(service)
+    await done(handle("first"))
+    service.proxy.arm(command="commitTransaction", mode="delay", on_hit=end)
+    assert await done(handle("k")) == "did k"
+    assert service.stored("n", "totals") == [2]
+    assert service.runs == 2
+
+
+async def test_commit_succeeds_although_its_replies_are_lost_beyond_the_budget(service):
+    service.connect(record_ms=100)
+    handle = counting_handler(service)
+    await done(handle("first"))
+    service.proxy.arm(command="commitTransaction", times=5)
+    assert await done(handle("k")) == "did k"
+
+
+async def test_rejected_commit_raises(service):
+    handle = counting_handler(service)
+    await done(handle("first"))
+    no_space = fail_command(
+        service.plain_db.client,
+        app_name=service.app.name,
+        commands=["commitTransaction"],
+        errorCode=14031,
+    )
+    with no_space, pytest.raises(OperationFailure):
+        await done(handle("k"))
+    assert (service.runs, service.stored("n", "totals")) == (2, [1])
+    assert await done(handle("k")) == "did k"
+
+
+async def test_transient_authentication_failure_at_commit_is_retried(service, login):
+    service.client_options.update(login, authSource="admin")
+    service.connect()
+    handle = counting_handler(service)
+    await done(handle("first"))
+    with ExitStack() as stack:
+        logins = ["saslStart", "saslContinue"]
+        refused = fail_command(
+            service.plain_db.client,
+            app_name=service.app.name,
+            commands=logins,
+            times=1,
+            errorCode=18,
+        )
+        service.proxy.arm(
+            command="commitTransaction", mode="cut", on_hit=lambda: stack.enter_context(refused)
+        )
+        assert await done(handle("k")) == "did k"
+    assert service.stored("n", "totals") == [2]
+
+
+async def test_write_concern_timeout_duplicates_no_write(service):
+    handle = counting_handler(service)
+    await done(handle("first"))
+    late = {
+        "code": 64,
+        "errmsg": "waiting for replication timed out",
+        "errInfo": {"wtimeout": True},
+    }
+    for number, command in enumerate(["commitTransaction", "update"]):
+        with fail_command(
+            service.plain_db.client,
+            app_name=service.app.name,
+            commands=[command],
+            times=1,
+            writeConcernError=late,
+        ):
+            # Real servers report no write concern error for a statement in a transaction. It fails
+            # the call and leaves no partial writes.
+            if command == "update":
+                with pytest.raises(WTimeoutError):
+                    await done(handle(command))
+        await done(handle(command))
+        assert service.stored("n", "totals") == [2 + number]
+        assert service.runs == 2 + 2 * number

@@ -1,0 +1,89 @@
+"""Operations that saferetry or the server refuses in a handler's transaction."""
+
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+from pymongo.errors import OperationFailure
+
+from saferetry import errors
+from tests.support.driving import done
+from tests.support.service import Service
+
+
+async def enter_context(stack: AsyncExitStack, context: Any) -> Any:
+    """Enter a sync or async context manager."""
+    context = await done(context)
+    return (
+        await stack.enter_async_context(context)
+        if hasattr(context, "__aenter__")
+        else stack.enter_context(context)
+    )
+
+
+def in_explicit_session(method: str) -> Callable[[Service], Awaitable[object]]:
+    async def operation(service: Service) -> None:
+        async with AsyncExitStack() as stack:
+            session = await enter_context(stack, service.client.start_session())
+            if method:
+                await enter_context(stack, getattr(session, method)())
+            await done(service.db.c.insert_one({}, session=None if method == "bind" else session))
+
+    return operation
+
+
+REFUSED_BY_SAFERETRY: dict[str, Callable[[Service], Awaitable[object]]] = {
+    "db.command": lambda service: done(service.client.admin.command("ping")),
+    "$out": lambda service: done(service.db.full.aggregate([{"$out": "out"}])),
+    "$merge": lambda service: done(service.db.full.aggregate([{"$merge": "out"}])),
+    "a session": in_explicit_session(""),
+    "a transaction": in_explicit_session("start_transaction"),
+    "a bound session": in_explicit_session("bind"),
+    "another client": lambda service: done(
+        service.api.client(service.proxy.uri())[service.plain_db.name].c.insert_one({})
+    ),
+    "PyMongo's client": lambda service: done(
+        service.api.plain_client(service.proxy.uri())[service.plain_db.name].c.insert_one({})
+    ),
+}
+
+
+REFUSED_BY_SERVER: dict[str, Callable[[Service], Awaitable[object]]] = {
+    "names": lambda service: done(service.db.list_collection_names()),
+    "drop": lambda service: done(service.db.full.drop()),
+    "estimated_document_count": lambda service: done(service.db.full.estimated_document_count()),
+    "capped": lambda service: done(service.db.capped.insert_one({})),
+}
+
+
+@pytest.mark.parametrize(
+    ("operation", "by_saferetry"),
+    [(name, name in REFUSED_BY_SAFERETRY) for name in REFUSED_BY_SAFERETRY | REFUSED_BY_SERVER],
+)
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_refused_operation_fails_the_call_even_if_caught(
+    service, operation, by_saferetry, is_first
+):
+    service.plain_db.full.insert_one({"_id": "x", "u": 1})
+    service.plain_db.full.create_index("u", unique=True)
+    service.plain_db.create_collection("capped", capped=True, size=4096)
+
+    @service.once()
+    async def handle(key: str) -> None:
+        if not is_first:
+            await service.insert("before")
+        try:
+            await (REFUSED_BY_SAFERETRY | REFUSED_BY_SERVER)[operation](service)
+        except Exception:  # noqa: BLE001, S110 - as real handlers do
+            pass
+        await service.insert("after")
+
+    with pytest.raises((errors.RefusedInRecordError, OperationFailure)) as caught:
+        await done(handle("k"))
+    assert isinstance(caught.value, errors.RefusedInRecordError) == by_saferetry
+    assert (
+        "nothing was committed" if by_saferetry else "before or after the record"
+    ) in caught.value.__notes__[0]
+    assert service.stored() == []
+    assert service.runs == 1
