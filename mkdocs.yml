@@ -1,13 +1,13 @@
 site_name: saferetry
-site_description: Import it instead of PyMongo, and each write happens once.
+site_description: A PyMongo client with safe retries, idempotent handlers and a Kafka consumer.
 strict: true
 site_dir: .out/site
 extra_css: [site.css]
 exclude_docs: "*.py"
 theme:
   name: material
-  font: false  # nothing is loaded from elsewhere
-  features: [content.code.copy, navigation.footer, toc.follow]
+  font: false  # the site must work without a network
+  features: [content.code.copy, navigation.footer, navigation.sections, toc.follow]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
@@ -18,15 +18,23 @@ theme:
       primary: teal
       toggle: {icon: material/weather-sunny, name: Light}
 nav:
-  - Start: index.md
-  - Test your handlers: testing.md
-  - How it works: how-it-works.md
-  - In production: production.md
-  - Reference: reference.md
-  - API: api.md
-  - How it is tested: how-it-is-tested.md
-  - Design: design.md
-  - Changes: changes.md
+  - Quick start: index.md
+  - Guide:
+      - retryable-writes.md
+      - idempotent-handlers.md
+      - kafka.md
+      - testing.md
+      - operations.md
+  - Reference:
+      - guarantees.md
+      - performance.md
+      - reference.md
+      - api.md
+      - Changelog: changes.md
+  - Internals:
+      - architecture.md
+      - design.md
+      - how-it-is-tested.md
 plugins:
   - search
   - mkdocstrings:

@@ -1,4 +1,4 @@
-"""Shows the `Example:` of a docstring as code on the API page; griffe takes it for text."""
+"""Render `Example:` sections of docstrings as code; griffe treats them as prose."""
 
 import re
 from textwrap import dedent, indent
@@ -8,10 +8,10 @@ import griffe
 
 
 class ExamplesAsCode(griffe.Extension):
-    """Puts a fence around each."""
+    """Wraps the body of each `Example:` section in a Python code fence."""
 
     def on_object(self, *, obj: griffe.Object, **_: Any) -> None:
-        """Change the docstring before it is read."""
+        """Rewrite an object's docstring before griffe parses it."""
         if obj.docstring:
             obj.docstring.value = re.sub(
                 r"^Example:\n((?: {4}.*\n?|\n)+)", _fenced, obj.docstring.value, flags=re.MULTILINE

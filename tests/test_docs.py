@@ -1,4 +1,4 @@
-"""The documentation: its examples do what it says, run as a reader runs them; its links and tables are right."""
+"""Run the documentation's examples, and check its links and tables against the code."""
 
 from __future__ import annotations
 
@@ -27,40 +27,49 @@ from tests.support.broker import Broker
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")])
-REFERENCE, API = (
-    (ROOT / "docs" / name).read_text(encoding="utf-8") for name in ("reference.md", "api.md")
-)
+REFERENCE = (ROOT / "docs/reference.md").read_text(encoding="utf-8")
+API = (ROOT / "docs/api.md").read_text(encoding="utf-8")
 BLOCK = re.compile(r'^```(\w+)(?: title="([^"]+)")?\n(.*?)^```$', re.MULTILINE | re.DOTALL)
-COMMAND = re.compile(r"^\$ (.+)\n((?:[^$\n].*\n)*)", re.MULTILINE)  # and what it prints
+# A shell command, followed by its expected output.
+COMMAND = re.compile(r"^\$ (.+)\n((?:[^$\n].*\n)*)", re.MULTILINE)
 QUERY = re.compile(r"^db\.(\w+)\.(\w+)\((.*)\)$", re.MULTILINE)
 MONGOSH = {"find": "find_one", "deleteOne": "delete_one"}
 
 
-class Reader:
-    """Does what a page says, in a folder of its own."""
+class ExampleRunner:
+    """Runs the code blocks of one page in a temporary folder.
+
+    A `python` block is saved under its title, or executed if it has none. A `console` block must
+    produce the output it shows. A `js` block holds mongosh queries, which are sent with PyMongo.
+    Other blocks, such as `sh`, are not run.
+    """
 
     def __init__(self, folder: Path, port: int, admin: RawClient, kafka: Broker) -> None:
-        self._folder, self._admin, self._kafka = folder, admin, kafka
+        self._folder = folder
+        self._admin = admin
+        self._kafka = kafka
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         self._environment = {**os.environ, "PATH": path, "FLASK_RUN_PORT": str(port)}
 
-    def read(self, page: str, at_work: ExitStack) -> None:
+    def run_page(self, page: str, background: ExitStack) -> None:
         for language, title, text in BLOCK.findall(page):
             if language == "python":
                 (self._folder / (title or "example.py")).write_text(text, encoding="utf-8")
             if language == "python" and not title:
-                self._consume(text) if "bootstrap.servers" in text else self._print(text)
+                if "bootstrap.servers" in text:
+                    self._check_consumer(text)
+                else:
+                    self._check_script(text)
             elif language == "console":
                 for command, output in COMMAND.findall(text):
-                    self._type(command, output, at_work)
+                    self._check_command(command, output, background)
             elif language == "js":
                 for collection, method, arguments in QUERY.findall(text):
-                    getattr(self._admin.shop[collection], MONGOSH[method])(
-                        *json.loads(f"[{arguments}]")
-                    )
+                    query = getattr(self._admin.shop[collection], MONGOSH[method])
+                    query(*json.loads(f"[{arguments}]"))
 
     def _run(self, *command: str) -> str:
-        done = subprocess.run(
+        process = subprocess.run(
             command,
             cwd=self._folder,
             env=self._environment,
@@ -68,8 +77,9 @@ class Reader:
             text=True,
             check=False,
         )
-        assert not done.returncode or command[0] == "curl", done.stderr  # nobody may listen yet
-        return done.stdout
+        # curl fails until the background server is listening; the caller retries.
+        assert not process.returncode or command[0] == "curl", process.stderr
+        return process.stdout
 
     @contextmanager
     def _running(self, *command: str) -> Iterator[subprocess.Popen[bytes]]:
@@ -79,18 +89,18 @@ class Reader:
             finally:
                 process.terminate()
 
-    def _print(self, script: str) -> None:
+    def _check_script(self, script: str) -> None:
         expected = re.findall(r"^print\(.*\)  # (.+)$", script, re.MULTILINE)
         assert self._run("python", "example.py").splitlines() == expected
 
-    def _type(self, command: str, output: str, at_work: ExitStack) -> None:
+    def _check_command(self, command: str, output: str, background: ExitStack) -> None:
         words = shlex.split(command)
         if words[-1] == "&":
-            at_work.enter_context(self._running(*words[:-1]))
+            background.enter_context(self._running(*words[:-1]))
         elif self._run(*words) != output:
             eventually(lambda: self._run(*words) == output, 30)
 
-    def _consume(self, script: str) -> None:
+    def _check_consumer(self, script: str) -> None:
         topic, dead_letters = re.findall(r'"(\w+)", dead_letters="([\w.]+)"', script)[0]
         self._kafka.create_topic(topic)
         self._kafka.create_topic(dead_letters)
@@ -108,28 +118,27 @@ class Reader:
 @pytest.mark.parametrize(
     "page", [page for page in PAGES if "```python" in page.read_text()], ids=lambda page: page.stem
 )
-def test_the_examples_of_a_page_do_what_it_says(
+def test_examples_behave_as_documented(
     page: Path, tmp_path: Path, mongod: Mongod, admin: RawClient
 ) -> None:
     admin.drop_database("shop")
-    port, text = free_port(), page.read_text(encoding="utf-8")
-    with Broker() as kafka, ExitStack() as at_work:
-        joins_soon = {
+    port = free_port()
+    text = page.read_text(encoding="utf-8")
+    with Broker() as kafka, ExitStack() as background:
+        fast_join_settings = {
             "bootstrap.servers": kafka.address,
             "session.timeout.ms": 2000,
             "heartbeat.interval.ms": 500,
         }
-        text = text.replace("localhost:27017", f"127.0.0.1:{mongod.port}").replace(
-            "localhost:5000", f"127.0.0.1:{port}"
-        )
-        Reader(tmp_path, port, admin, kafka).read(
-            text.replace('"localhost:9092"', repr(joins_soon)), at_work
-        )
+        text = text.replace("localhost:27017", f"127.0.0.1:{mongod.port}")
+        text = text.replace("localhost:5000", f"127.0.0.1:{port}")
+        text = text.replace('"localhost:9092"', repr(fast_join_settings))
+        ExampleRunner(tmp_path, port, admin, kafka).run_page(text, background)
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_links_lead_somewhere(page: Path) -> None:
-    """`make docs` also checks those within pages."""
+def test_relative_links_point_to_existing_files(page: Path) -> None:
+    """Anchors within pages are checked by `make docs`."""
     links = re.findall(r"\]\((?!http)([^)#]+)", page.read_text(encoding="utf-8"))
     assert [link for link in links if not (page.parent / link).exists()] == []
 
@@ -152,7 +161,7 @@ def test_the_tables_of_the_reference_agree_with_the_code() -> None:
 
 
 def test_the_readme_names_the_drivers_that_pip_installs() -> None:
-    """Raise the newest when all tests have passed with it: the check at import sees names, not what they do."""
+    """Raise the upper bound only after a full test run: the import check sees only names."""
     oldest, major, newest = re.findall(
         r"PyMongo ([\d.]+) to (\d+)\.(\d+)", (ROOT / "README.md").read_text(encoding="utf-8")
     )[0]
@@ -170,7 +179,7 @@ def test_the_docs_and_the_matrix_name_the_pinned_servers():
         assert f"{', '.join(older)} and {newest}" in (ROOT / page).read_text(encoding="utf-8")
 
 
-def test_nothing_tells_users_to_install_by_a_name_that_is_not_ours_on_pypi():
+def test_no_instruction_installs_saferetry_from_pypi():
     by_name = re.compile(r"pip install ['\"]?saferetry(?!\S* @ )")
     files = [*PAGES, *(ROOT / "src").rglob("*.py")]
     assert [file.name for file in files if by_name.search(file.read_text(encoding="utf-8"))] == []
