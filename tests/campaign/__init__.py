@@ -1,1 +1,16 @@
-"""Random handlers under random faults: what they leave is compared with what an undisturbed execution leaves."""
+"""A randomized fault-injection test, checked against a reference run without faults.
+
+The seed determines a sequence of numbered *cases*. A case is one handler call, together with the
+workers that it is delivered to and the faults that hit its commands.
+
+    plans        draws the cases
+    handlers     the application code under test, with `random_operations`
+    worker       a process that runs cases, as told by a `jobs.Job`
+    delivery     triggers the faults of a case inside a worker
+    network      the proxy that injects them
+    oracle       compares documents and results with the reference run
+    cold_starts  tests the first calls of a new process, `cold_worker`
+    campaign     starts the servers and supervises the workers
+
+`mutants` (mutation testing) and `soak` (resource leaks) are separate programs.
+"""

@@ -1,4 +1,7 @@
-"""`python -m tests.campaign --seed N --records N`: exit 1 if a record or cold start is wrong, or a transaction stayed open."""
+"""Run random handlers under random faults.
+
+Exits with status 1 if a case or a cold start fails, or if a transaction is left open.
+"""
 
 from __future__ import annotations
 
@@ -10,52 +13,74 @@ from collections import Counter
 import pymongo
 
 from tests.campaign.campaign import Campaign
+from tests.campaign.oracle import Report
+
+_UNLIMITED = 10**9
 
 
 def main() -> int:
-    """Run records, and tell what was seen."""
-    parser = argparse.ArgumentParser(prog="python -m tests.campaign", description=__doc__)
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--records", type=int, default=300)
-    parser.add_argument("--faults", type=int, default=0, help="go on until so many were seen")
-    parser.add_argument("--nodes", type=int, choices=(1, 3), default=1)
-    parser.add_argument("--only", type=int, help="run this record alone")
-    parser.add_argument("--focus", default="", help="names of handlers and faults: no others")
-    given = parser.parse_args()
-    began, records, wrong, plain = time.monotonic(), 0, 0, Counter[str]()
-    cold_starts = 0
-    count = 1 if given.only is not None else 10**9 if given.faults else given.records
-    with Campaign(given.seed, nodes=given.nodes) as campaign:
-        for part in campaign.run(given.only or 0, count, focus=given.focus):
-            for number, problem in part.wrong.items():
-                print(f"--seed {given.seed} --only {number}: {problem}")
-            for problem in part.wrong_cold_starts:
-                print(f"--seed {given.seed}: {problem}")
-            print(*(f"left open: {transaction}\n" for transaction in part.left_open), end="")
-            print(
-                "  calls:",
-                ", ".join(f"{count} {end}" for end, count in part.ends.most_common()),
-                flush=True,
-            )
-            records += part.records
-            cold_starts += part.cold_starts
-            wrong += len(part.wrong) + len(part.wrong_cold_starts) + len(part.left_open)
-            plain += (
-                Counter(wrong=len(part.plain.wrong), records=part.plain.records)
-                if part.plain
-                else Counter()
-            )
-            if given.faults and campaign.seen.total() >= given.faults:
+    options = _parse_arguments()
+    if options.only is not None:
+        count = 1
+    elif options.faults:
+        count = _UNLIMITED
+    else:
+        count = options.records
+
+    started = time.monotonic()
+    reports = []
+    with Campaign(options.seed, nodes=options.nodes) as campaign:
+        for report in campaign.run(options.only or 0, count, focus=options.focus):
+            _print_batch(report, options.seed)
+            reports.append(report)
+            if options.faults and campaign.fault_counts.total() >= options.faults:
                 break
+    _print_summary(campaign, reports, minutes=(time.monotonic() - started) / 60)
+    return 1 if any(report.failure_count for report in reports) else 0
+
+
+def _parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.campaign", description=__doc__)
+    parser.add_argument("--seed", type=int, default=1, help="determines handlers and faults")
+    parser.add_argument("--records", type=int, default=300, help="number of cases to run")
+    parser.add_argument("--faults", type=int, default=0, help="run until this many were injected")
+    parser.add_argument("--nodes", type=int, choices=(1, 3), default=1, help="replica set size")
+    parser.add_argument("--only", type=int, help="run only the case with this number")
+    parser.add_argument("--focus", default="", help="use only the named handlers and faults")
+    return parser.parse_args()
+
+
+def _print_batch(report: Report, seed: int) -> None:
+    for number, problem in report.failed_cases.items():
+        print(f"--seed {seed} --only {number}: {problem}")
+    for problem in report.failed_cold_starts:
+        print(f"--seed {seed}: {problem}")
+    for transaction in report.abandoned_transactions:
+        print(f"abandoned transaction: {transaction}")
+    print(f"  calls: {_format_counts(report.outcome_counts)}", flush=True)
+
+
+def _print_summary(campaign: Campaign, reports: list[Report], minutes: float) -> None:
+    failures = sum(report.failure_count for report in reports)
+    cases = sum(report.cases for report in reports)
+    cold_starts = sum(report.cold_starts for report in reports)
+    controls = [report.control for report in reports if report.control]
+    control_failures = sum(control.failure_count for control in controls)
+    control_cases = sum(control.cases for control in controls)
+    faults = campaign.fault_counts.total()
+
+    print(f"  faults: {_format_counts(campaign.fault_counts)}")
+    # A single line, because `make campaign-long` shows the last line of each run.
     print(
-        "  faults:", ", ".join(f"{count} {fault}" for fault, count in campaign.seen.most_common())
+        f"MongoDB {campaign.server_version}, nodes: {campaign.nodes}, PyMongo {pymongo.version}: "
+        f"{failures} failures in {cases} cases and {cold_starts} cold starts, "
+        f"{faults} faults ({faults / minutes:.0f} per minute); "
+        f"PyMongo with a retry loop: {control_failures} failures in {control_cases} cases"
     )
-    faults, minutes = campaign.seen.total(), (time.monotonic() - began) / 60
-    print(f"MongoDB {campaign.version}, nodes: {given.nodes}, PyMongo {pymongo.version}", end=": ")
-    print(f"{wrong} wrong of {records} records and {cold_starts} cold starts", end=", ")
-    print(f"{faults} faults, {faults / minutes:.0f} a minute", end="; ")
-    print(f"PyMongo with a retry loop: {plain['wrong']} wrong of {plain['records']}")
-    return 1 if wrong else 0
+
+
+def _format_counts(counts: Counter[str]) -> str:
+    return ", ".join(f"{count} {name}" for name, count in counts.most_common())
 
 
 if __name__ == "__main__":

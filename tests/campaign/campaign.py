@@ -1,4 +1,4 @@
-"""Runs records in parts: starts the workers, lets happen what befalls them, and judges what is left."""
+"""Runs cases in batches: starts the servers, supervises the workers and checks the results."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from contextlib import ExitStack
 from dataclasses import asdict, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Self
+from typing import Self
 
 from gridfs import GridFSBucket
 from pymongo import MongoClient
@@ -24,54 +24,63 @@ from pymongo.errors import PyMongoError
 from saferetry._demo.mongod import Mongod
 from saferetry._demo.process import LabError
 from tests.campaign import cold_starts
-from tests.campaign.network import Network
-from tests.campaign.oracle import Outcome, judge
-from tests.campaign.plans import MORTAL, WORKERS, Job
+from tests.campaign.handlers import ASYNC, SYNC
+from tests.campaign.jobs import Job, Variant
+from tests.campaign.network import FaultProxy
+from tests.campaign.oracle import Report, compare_with_reference
+from tests.campaign.plans import KILLABLE_WORKERS, WORKERS
 from tests.support.replica_set import ReplicaSet
 
-_PART = 2_000  # records that are judged together
-_STOPPED = 1.0  # seconds that a process stands still at most
-_FAILOVER = 15.0  # seconds between two
-_FAIR = 5.0  # seconds in which what the workers have begun on the server must end
-_OPEN_TRANSACTIONS: list[dict[str, Any]] = [
+_BATCH_SIZE = 2_000  # cases that are checked together
+_RESUME_INTERVAL = 1.0  # the longest that a worker stays suspended, in seconds
+_FAILOVER_INTERVAL = 15.0  # seconds
+_GRACE_PERIOD = 5.0  # seconds for transactions to end after the workers have exited
+_OPEN_TRANSACTIONS = [
     {"$currentOp": {"allUsers": True, "idleSessions": True}},
     {"$match": {"transaction.parameters.autocommit": False}},
 ]
 
+_Processes = dict[subprocess.Popen[bytes], Job]
+
 
 class Campaign:
-    """Servers, the network before them, and the records that are run on them while the context is open.
+    """A context manager that runs cases on a replica set behind fault-injecting proxies.
 
     Args:
-        seed: draws the records, see `plan`.
-        nodes: of the replica set. Where there are three, the primary steps down or is killed now and then.
-        patience: seconds without an end of any call after which a worker is stuck.
-        beside: the share of the records that plain PyMongo with a retry loop does too.
+        seed: Determines the cases; see `plans.draw_plan`.
+        nodes: The size of the replica set. With three, the primary periodically steps down or is
+            killed.
+        stall_timeout: Seconds without a line in its log after which a worker counts as stuck.
+        control_share: The fraction of cases that also run on PyMongo with a retry loop.
+
+    Attributes:
+        fault_counts: How many faults of each kind have been injected.
     """
 
     def __init__(
-        self, seed: int, *, nodes: int = 1, patience: float = 60.0, beside: float = 0.1
+        self, seed: int, *, nodes: int = 1, stall_timeout: float = 60.0, control_share: float = 0.1
     ) -> None:
-        self._seed, self._nodes, self._patience, self._beside = seed, nodes, patience, beside
-        self.seen: Counter[str] = Counter()  # how many faults of each kind took place
-        self._killed: set[str] = set()  # names of workers
-        self._failed_over = time.monotonic()
+        self.nodes = nodes
+        self.fault_counts: Counter[str] = Counter()
+        self._seed = seed
+        self._stall_timeout = stall_timeout
+        self._control_share = control_share
+        self._killed_app_names: set[str] = set()
+        self._last_failover = time.monotonic()
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             self._folder = Path(stack.enter_context(TemporaryDirectory(prefix="campaign-")))
-            self._servers = ReplicaSet(self._nodes)
-            ways = {
-                member.port: Network(member.port, self._folder, self.seen)
-                for member in self._servers.members
+            self._replica_set = ReplicaSet(self.nodes)
+            # Replace the default proxies before the replica set starts them.
+            self._replica_set._proxies = {
+                member.port: FaultProxy(member.port, self._folder, self.fault_counts)
+                for member in self._replica_set.members
             }
-            self._servers._proxies = ways  # type: ignore[assignment]  # in place of the lab's proxies
-            stack.enter_context(self._servers)
-            self._elsewhere = stack.enter_context(Mongod())
-            self._client = stack.enter_context(
-                MongoClient[dict[str, Any]](self._servers.uri, w="majority")
-            )
-            self.version = self._client.server_info()["version"]
+            stack.enter_context(self._replica_set)
+            self._other_cluster = stack.enter_context(Mongod())
+            self._client = stack.enter_context(MongoClient(self._replica_set.uri, w="majority"))
+            self.server_version = self._client.server_info()["version"]
             self._client.admin.command("createUser", "worker", pwd="worker", roles=["root"])
             self._stack = stack.pop_all()
         return self
@@ -79,136 +88,165 @@ class Campaign:
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
-    def run(self, first: int, count: int, focus: str = "") -> Iterator[Outcome]:
-        """Run records, and tell of each part as soon as it is judged."""
-        for start in range(first, first + count, _PART):
-            yield self._run_part(start, min(start + _PART, first + count), focus)
+    def run(self, first: int, count: int, focus: str = "") -> Iterator[Report]:
+        """Run `count` cases from number `first` on, and yield a report after each batch.
 
-    def _run_part(self, first: int, end: int, focus: str) -> Outcome:
-        self._client.admin.command(
-            "killAllSessions", []
-        )  # what is left of another part would hold up the next line
-        for name in ("once", "plain", "undisturbed"):
-            self._client.drop_database(name)
+        Raises:
+            RuntimeError: A worker crashed.
+            TimeoutError: A worker is stuck.
+        """
+        stop = first + count
+        for start in range(first, stop, _BATCH_SIZE):
+            yield self._run_batch(start, min(start + _BATCH_SIZE, stop), focus)
+
+    def _run_batch(self, start: int, stop: int, focus: str) -> Report:
+        self._reset()
+        job = Job(
+            seed=self._seed,
+            focus=focus,
+            variant=Variant.SAFERETRY,
+            uri=self._replica_set.uri.replace("://", "://worker:worker@"),
+            other_cluster_uri=self._other_cluster.uri,
+            folder=str(self._folder),
+            start=start,
+            stop=stop,
+        )
+        control_count = int(len(job.cases) * self._control_share)
+        control_job = replace(job, variant=Variant.CONTROL, stop=start + control_count)
+        worker_jobs = []
+        for worker in range(len(WORKERS)):
+            worker_jobs.append(replace(job, worker=worker))
+            if self._control_share:
+                worker_jobs.append(replace(control_job, worker=worker))
+
+        starts = []
+        if not focus:
+            starts = cold_starts.draw(self._seed, job.cases, self._replica_set.uri, job.folder)
+        # Cold starts run one at a time, during the workers' faults and failovers.
+        with ThreadPoolExecutor(1) as pool:
+            outputs = pool.map(cold_starts.run, starts)
+            self._run_workers(worker_jobs, with_failovers=self.nodes > 1)
+        problems = [
+            cold_starts.find_problem(self._client, cold_start, output)
+            for cold_start, output in zip(starts, outputs, strict=True)
+        ]
+        abandoned = self._find_abandoned_transactions()
+
+        self._run_reference(job)
+        return replace(
+            compare_with_reference(self._client, job),
+            abandoned_transactions=abandoned,
+            cold_starts=len(starts),
+            failed_cold_starts=[problem for problem in problems if problem],
+            control=compare_with_reference(self._client, control_job),
+        )
+
+    def _reset(self) -> None:
+        """Discard the data and logs of the previous batch, and prepare the databases."""
+        # An open transaction from the previous batch would block dropDatabase.
+        self._client.admin.command("killAllSessions", [])
+        for variant in Variant:
+            database = self._client[variant.value]
+            self._client.drop_database(database)
             for collection in ("calls", "lines", "orders"):
-                self._client[name][collection].create_index("record")
-            GridFSBucket(self._client[name]).upload_from_stream_with_id(
-                -1, "first", b"text"
-            )  # makes the bucket's indexes
+                database[collection].create_index("case")
+            # The first upload creates the bucket's indexes.
+            GridFSBucket(database).upload_from_stream_with_id(-1, "first", b"text")
         for log in self._folder.glob("*.log"):
             log.unlink()
-        self._client.admin.command(
-            "setParameter", 1, transactionLifetimeLimitSeconds=600
-        )  # nobody shall wait for that
-        uri = self._servers.uri.replace("://", "://worker:worker@")
-        job = Job(
-            self._seed, focus, 0, "once", uri, self._elsewhere.uri, str(self._folder), (first, end)
-        )
-        beside = replace(
-            job, way="plain", numbers=(first, first + int((end - first) * self._beside))
-        )
-        jobs = (job, beside)[: 2 if self._beside else 1]
-        starts = (
-            []
-            if focus
-            else cold_starts.draw(
-                self._seed, range(first, end), self._servers.uri, str(self._folder)
-            )
-        )
-        with ThreadPoolExecutor(
-            1
-        ) as pool:  # one after another, during the workers' faults and failovers
-            outcomes = pool.map(cold_starts.run, starts)
-            self._work(
-                [replace(each, worker=worker) for worker in range(len(WORKERS)) for each in jobs]
-            )
-        problems = [
-            cold_starts.problem(self._client, *each) for each in zip(starts, outcomes, strict=True)
-        ]
-        left_open = self._left_open()
-        directly = f"mongodb://127.0.0.1:{self._servers.primary().port}/?directConnection=true"
-        alone = replace(job, way="undisturbed", uri=directly)
-        self._work([replace(alone, worker=WORKERS.index(kind)) for kind in ("threads", "tasks")])
-        return replace(
-            judge(self._client, job),
-            left_open=left_open,
-            cold_starts=len(starts),
-            wrong_cold_starts=list(filter(None, problems)),
-            plain=judge(self._client, beside),
-        )
+        # No case may pass by waiting for the server to expire an abandoned transaction.
+        self._client.admin.command("setParameter", 1, transactionLifetimeLimitSeconds=600)
 
-    def _left_open(self) -> list[str]:
-        """Return the transactions that are left open by workers that were not killed."""
-        until = time.monotonic() + _FAIR
+    def _run_reference(self, job: Job) -> None:
+        """Run each case of a job once on PyMongo, connected directly to the primary."""
+        uri = f"mongodb://127.0.0.1:{self._replica_set.primary().port}/?directConnection=true"
+        jobs = [
+            replace(job, variant=Variant.REFERENCE, uri=uri, worker=WORKERS.index(api))
+            for api in (SYNC, ASYNC)
+        ]
+        self._run_workers(jobs, with_failovers=False)
+
+    def _find_abandoned_transactions(self) -> list[str]:
+        """Describe the transactions that stay open although their worker was not killed."""
+        deadline = time.monotonic() + _GRACE_PERIOD
         while True:
-            open_now = self._client.admin.aggregate(_OPEN_TRANSACTIONS)
-            found = [each for each in open_now if each.get("appName") not in self._killed]
-            if not found or time.monotonic() > until:
-                return [
-                    f"{each.get('appName')} {each['lsid']['id']} {each['transaction']}"
-                    for each in found
-                ]
+            abandoned = [
+                f"{operation.get('appName')} {operation['lsid']['id']} {operation['transaction']}"
+                for operation in self._client.admin.aggregate(_OPEN_TRANSACTIONS)
+                if operation.get("appName") not in self._killed_app_names
+            ]
+            if not abandoned or time.monotonic() > deadline:
+                return abandoned
             time.sleep(0.1)
 
-    def _work(self, jobs: list[Job]) -> None:
-        """Start workers, and start those again that die, until all are done."""
-        at_work = {_start(job): job for job in jobs}
+    def _run_workers(self, jobs: list[Job], *, with_failovers: bool) -> None:
+        """Start a process for each job, and supervise them until all have finished."""
+        running = {_start_worker(job): job for job in jobs}
         try:
-            continued = time.monotonic()
-            while at_work:
+            last_resume = time.monotonic()
+            while running:
                 time.sleep(0.02)
-                with contextlib.suppress(PyMongoError):
-                    self._client.once.prices.update_one(
-                        {"_id": "changing"}, {"$inc": {"price": 1}}, upsert=True
-                    )
-                if time.monotonic() - continued > _STOPPED:
-                    continued = time.monotonic()
-                    self._look_after(at_work)
-                if (
-                    self._nodes > 1
-                    and jobs[0].way == "once"
-                    and time.monotonic() - self._failed_over > _FAILOVER
-                ):
-                    with contextlib.suppress(LabError):  # a member is still busy with the last one
+                self._change_price()
+                if time.monotonic() - last_resume > _RESUME_INTERVAL:
+                    last_resume = time.monotonic()
+                    self._unblock_workers(running)
+                if with_failovers and time.monotonic() - self._last_failover > _FAILOVER_INTERVAL:
+                    # A member may still be recovering from the previous failover.
+                    with contextlib.suppress(LabError):
                         self._fail_over()
-                    self._failed_over = time.monotonic()
-                for process, job in list(at_work.items()):
-                    if (code := process.poll()) is not None:
-                        del at_work[process]
-                        if code == -signal.SIGKILL:
-                            self._killed |= {job.app_name}
-                            at_work[_start(replace(job, life=job.life + 1))] = replace(
-                                job, life=job.life + 1
-                            )
-                        elif code:
-                            raise RuntimeError(f"a worker ended with {code}")
+                    self._last_failover = time.monotonic()
+                self._reap_workers(running)
         finally:
-            for process in at_work:
+            for process in running:
                 process.kill()
                 process.wait()
 
-    def _look_after(self, at_work: dict[subprocess.Popen[bytes], Job]) -> None:
-        """Let those go on that stand still, and kill those that are stuck."""
-        for process, job in at_work.items():
+    def _change_price(self) -> None:
+        """Act as the concurrent writer for the handler `reads_what_others_change`."""
+        prices = self._client[Variant.SAFERETRY.value].prices
+        with contextlib.suppress(PyMongoError):
+            prices.update_one({"_id": "changing"}, {"$inc": {"price": 1}}, upsert=True)
+
+    def _reap_workers(self, running: _Processes) -> None:
+        """Remove workers that have exited from `running`, and restart those that were killed."""
+        for process, job in list(running.items()):
+            status = process.poll()
+            if status is None:
+                continue
+            del running[process]
+            if status == -signal.SIGKILL:
+                self._killed_app_names.add(job.app_name)
+                restarted = replace(job, restarts=job.restarts + 1)
+                running[_start_worker(restarted)] = restarted
+            elif status:
+                raise RuntimeError(f"a worker exited with status {status}")
+
+    def _unblock_workers(self, running: _Processes) -> None:
+        """Resume suspended workers, and kill those that are stuck after an interruption."""
+        for process, job in running.items():
             process.send_signal(signal.SIGCONT)
-            if time.time() - job.log.stat().st_mtime > self._patience:
-                if job.worker not in MORTAL or not self.seen["interrupted"]:
+            if time.time() - job.log_path.stat().st_mtime > self._stall_timeout:
+                if job.worker not in KILLABLE_WORKERS or not self.fault_counts["interrupted"]:
                     raise TimeoutError(f"{job.app_name} is stuck")
-                process.kill()  # an interruption can leave a lock of the driver's taken for ever: someone would do so
-                self.seen["restarted"] += 1
+                # An asynchronous exception can leave one of PyMongo's locks held forever. An
+                # operator would restart such a process.
+                process.kill()
+                self.fault_counts["restarted"] += 1
 
     def _fail_over(self) -> None:
-        self.seen["failovers"] += 1
-        if self.seen["failovers"] % 2:
-            return self._servers.step_down()
-        (primary := self._servers.primary()).kill()
-        self._servers.primary()
-        return primary.restart()
+        """Force an election, alternately by a step-down and by killing the primary."""
+        self.fault_counts["failovers"] += 1
+        if self.fault_counts["failovers"] % 2:
+            self._replica_set.step_down()
+            return
+        old_primary = self._replica_set.primary()
+        old_primary.kill()
+        self._replica_set.primary()  # waits for the election
+        old_primary.restart()
 
 
-def _start(job: Job) -> subprocess.Popen[bytes]:
-    job.log.touch()
+def _start_worker(job: Job) -> subprocess.Popen[bytes]:
+    job.log_path.touch()
     command = [sys.executable, "-m", "tests.campaign.worker", json.dumps(asdict(job))]
-    return subprocess.Popen(
-        command, start_new_session=True
-    )  # else the kernel may hang up on one that stands still
+    # In a shared process group, a suspended worker could make the kernel send SIGHUP.
+    return subprocess.Popen(command, start_new_session=True)

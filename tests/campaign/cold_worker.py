@@ -1,11 +1,10 @@
-"""A service that starts, makes one decorated call and then plain writes, and prints how each ended.
+"""A process that makes one decorated call and then plain writes, and prints each outcome.
 
-`python -m tests.campaign.cold_worker JSON`; see `cold_starts`.
+Started by `cold_starts` as `python -m tests.campaign.cold_worker JSON`.
 """
 
 import asyncio
 import ctypes
-import inspect
 import json
 import logging
 import os
@@ -16,6 +15,7 @@ from pathlib import Path
 from pymongo.monitoring import CommandListener
 
 from saferetry import App, AsyncMongoClient, MongoClient
+from tests.campaign.awaiting import resolve
 
 DATABASE = "cold"
 PLAIN_WRITES = 12
@@ -23,20 +23,20 @@ PLAIN_WRITES = 12
 
 @dataclass(frozen=True)
 class ColdStart:
-    """What one process is told."""
+    """The configuration of one cold start, passed as JSON on the command line."""
 
     name: str
     uri: str
-    folder: str  # where it asks the network for faults
+    folder: str  # where the process requests faults from the proxy
     is_async: bool
     key: str
     first_call: str
-    lost_replies: list[
-        int
-    ]  # the positions, among all its commands, of those whose replies are lost
+    lost_replies: list[int]  # indexes into the sequence of all commands that the process sends
 
 
 class LostReplies(CommandListener):
+    """Asks `network.FaultProxy` to drop the replies listed in `ColdStart.lost_replies`."""
+
     def __init__(self, start):
         self._start = start
         self._position = 0
@@ -70,16 +70,14 @@ def create_handler(client, start):
             await handled.insert_one({"process": start.name})
         return finish()
 
-    return App("cold", client, database=DATABASE).once(key="key")(
-        handle_async if start.is_async else handle
-    )
+    app = App("cold", client, database=DATABASE)
+    return app.once(key="key")(handle_async if start.is_async else handle)
 
 
 async def outcome_of(function, argument):
     try:
-        result = function(argument)
-        result = await result if inspect.isawaitable(result) else result
-    except Exception as exc:  # noqa: BLE001 - the campaign judges it
+        result = await resolve(function(argument))
+    except Exception as exc:  # noqa: BLE001 - the campaign checks the outcome
         return f"raised {getattr(exc, 'code', None) or type(exc).__name__}"
     return "acknowledged" if getattr(result, "acknowledged", False) else f"returned {result}"
 
@@ -91,18 +89,14 @@ async def run(start):
     )
     print(await outcome_of(create_handler(client, start), start.key))
     for number in range(PLAIN_WRITES):
-        print(
-            await outcome_of(
-                client[DATABASE].plain.insert_one, {"process": start.name, "number": number}
-            )
-        )
+        document = {"process": start.name, "number": number}
+        print(await outcome_of(client[DATABASE].plain.insert_one, document))
     if start.is_async:
         await client.close()
 
 
 if __name__ == "__main__":
     logging.disable()
-    ctypes.CDLL(None).srand(
-        os.getpid()
-    )  # the driver's request ids, which would be the same in each process
+    # PyMongo takes request ids from rand(). Unseeded, they would be the same in every process.
+    ctypes.CDLL(None).srand(os.getpid())
     asyncio.run(run(ColdStart(**json.loads(sys.argv[1]))))

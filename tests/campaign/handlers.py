@@ -1,14 +1,16 @@
-"""The handlers that are drawn: ordinary code with odd habits.
+"""The handlers that the campaign draws from: typical application code, bad habits included.
 
-What each one leaves and returns follows from its arguments alone, whoever else is at work.
+What a handler stores and returns depends only on its arguments, whatever runs concurrently. Its
+documents carry the case number, so that the oracle can attribute them.
+
+`--focus` and `rules.txt` refer to handlers by name. Their order determines what a seed draws.
 """
 
 from __future__ import annotations
 
 import asyncio
-import inspect
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import copy_context
@@ -19,461 +21,390 @@ from typing import Any
 import beanie
 import mongoengine
 from bson.errors import InvalidDocument
-from pymongo import DeleteOne, InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError, DuplicateKeyError, ExecutionTimeout, PyMongoError
 
 from saferetry import Failure
+from tests.campaign.awaiting import resolve
+from tests.campaign.random_operations import (
+    ALL_OPERATIONS,
+    RETRYABLE_OPERATIONS,
+    run_random_operations,
+)
 
-Work = Callable[..., Coroutine[Any, Any, Any]]
-RECORD, CLIENT = ("record",), ("client",)
-BOTH, THREADS, TASKS = ("threads", "tasks"), ("threads",), ("tasks",)
+CoroutineFunction = Callable[..., Coroutine[Any, Any, Any]]
+
+# The modes in which a handler can run. The values select a mode in `--focus`.
+DECORATED = "record"  # under `@app.once`: the whole handler takes effect once
+CLIENT_ONLY = "client"  # only with saferetry's client: each operation takes effect once
+
+SYNC = "sync"
+ASYNC = "async"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Handler:
-    """A handler: `work(shop, record, lines)`."""
+    """A handler, where it can run, and how it may deviate from the reference run.
+
+    Attributes:
+        name: Selects the handler in `--focus`.
+        function: Called as `function(shop, case, lines)`.
+        apis: Whether sync workers, async workers or both can run it.
+        modes: Whether it can run decorated, undecorated or both.
+        may_fail_in: The modes in which it may raise. If decorated, it must then store nothing.
+        may_omit_writes: Whether writes may be missing, because it does not see all of them through.
+        before: Called as `before(shop, case)` before each delivery, outside the transaction.
+        on_failure: The failure handler for `@app.once`, called with the shop and the `Failure`.
+    """
 
     name: str
-    work: Work
-    kinds: tuple[str, ...] = BOTH  # of workers that can run it
-    ways: tuple[str, ...] = (
-        "record",
-        "client",
-    )  # "client": without a record, each of its calls happens once
-    may_fail: tuple[
-        str, ...
-    ] = ()  # the ways in which it may end with an error, and then leaves nothing
-    may_lack: bool = False  # part of its effects, as it does not wait for all that it starts
-    before: Work | None = (
-        None  # called with (shop, record) before each delivery, outside the record
-    )
-    on_failure: Work | None = None  # called with (shop, what `on_failure` gets)
+    function: CoroutineFunction
+    apis: Sequence[str] = (SYNC, ASYNC)
+    modes: Sequence[str] = (DECORATED, CLIENT_ONLY)
+    may_fail_in: Sequence[str] = ()
+    may_omit_writes: bool = False
+    before: CoroutineFunction | None = None
+    on_failure: CoroutineFunction | None = None
 
 
 HANDLERS: list[Handler] = []
 
 
-def drawn(**about: Any) -> Callable[[Work], Work]:
-    """Add a function to those that are drawn."""
+def register(**attributes: Any) -> Callable[[CoroutineFunction], CoroutineFunction]:
+    """Add the decorated function to `HANDLERS`, with the given `Handler` attributes."""
 
-    def add(work: Work) -> Work:
-        HANDLERS.append(Handler(name=work.__name__, work=work, **about))
-        return work
+    def decorator(function: CoroutineFunction) -> CoroutineFunction:
+        HANDLERS.append(Handler(name=function.__name__, function=function, **attributes))
+        return function
 
-    return add
-
-
-class ClosedError(Exception):
-    """Another service is closed at present."""
+    return decorator
 
 
-async def done(call: Any) -> Any:
-    """Return the result of a call to a client of either kind: most handlers are written once for both."""
-    return await call if inspect.isawaitable(call) else call
+class ServiceUnavailableError(Exception):
+    """A transient error from an external service; the workers list it in `retry_on`."""
 
 
 class Parcel(beanie.Document):
-    """What beanie stores."""
+    """The model for the Beanie handler."""
 
-    record: int
+    case: int
     lines: list[str]
     weight: int = 1
 
 
-class Package(mongoengine.Document):  # type: ignore[misc]  # it has no types
-    """What mongoengine stores."""
+class Package(mongoengine.Document):
+    """The model for the MongoEngine handler."""
 
-    record, lines = mongoengine.IntField(), mongoengine.ListField()
+    case = mongoengine.IntField()
+    lines = mongoengine.ListField()
     weight = mongoengine.IntField(default=1)
-    meta = {"auto_create_index": False}  # noqa: RUF012 - mongoengine's way
+    meta = {"auto_create_index": False}  # noqa: RUF012 - MongoEngine's convention
 
 
 @dataclass(slots=True)
 class Shop:
-    """What a handler works with; its other attributes are collections."""
+    """The handlers and their resources. Any undeclared attribute is a collection of `database`."""
 
     database: Any
-    elsewhere: Any  # a collection of another cluster
-    rival: Any  # the same database through another client
+    other_cluster: Any  # a collection in an unrelated deployment
+    via_other_client: Any  # `database`, through a separate PyMongo client
     files: Any  # a GridFS bucket
-    handler: Callable[[str], Callable[..., Any]]  # by its name
-    book: Callable[..., Any]  # a handler whose key is the line
+    handler: Callable[[str], Callable[..., Any]]  # looks up a handler by name
+    book: Callable[..., Any]  # a nested handler whose idempotency key is the order line
     sleep: Callable[[float], Any]
-    is_hurried: bool  # whether time limits of the handler's own may strike
+    under_faults: bool  # false in the reference run, which omits deliberate timeouts and errors
 
     def __getattr__(self, name: str) -> Any:
         return self.database[name]
 
-    async def until_it_works(self, call: Callable[[], Any]) -> None:
-        """Do what people write around their calls."""
+    async def retry_forever(self, call: Callable[[], Any]) -> None:
+        """Retry a call after any PyMongo error, as a naive application does."""
         while True:
             try:
-                await done(call())
+                await resolve(call())
                 break
             except PyMongoError:
-                await done(self.sleep(0.001))
+                await resolve(self.sleep(0.001))
 
-    @drawn()
-    async def counts_in_a_hot_document(self, record: int, lines: list[str]) -> Any:
-        await done(self.orders.insert_one({"record": record}))
-        await done(
-            self.hot.update_one(
-                {"_id": record // 200},
-                {"$inc": {"count": 1}, "$push": {"records": record}},
-                upsert=True,
-            )
-        )
+    @register()
+    async def counts_in_a_hot_document(self, case: int, lines: list[str]) -> Any:
+        await resolve(self.orders.insert_one({"case": case}))
+        update = {"$inc": {"count": 1}, "$push": {"cases": case}}
+        await resolve(self.hot.update_one({"_id": case // 200}, update, upsert=True))
         return len(lines)
 
-    @drawn()
-    async def uses_up_its_argument(self, record: int, lines: list[str]) -> Any:
+    @register()
+    async def uses_up_its_argument(self, case: int, lines: list[str]) -> Any:
         count = 0
         while lines:
-            await done(self.lines.insert_one({"record": record, "line": lines.pop()}))
+            await resolve(self.lines.insert_one({"case": case, "line": lines.pop()}))
             count += 1
         return count
 
-    @drawn()
-    async def collects_in_memory(self, record: int, lines: list[str]) -> Any:
-        found = [{"record": record, "line": line} for line in lines]
-        await done(self.orders.insert_one({"record": record}))
-        found.append(
-            {
-                "record": record,
-                "orders": await done(self.orders.count_documents({"record": record})),
-            }
-        )
-        return len((await done(self.lines.insert_many(found))).inserted_ids)
+    @register()
+    async def collects_in_memory(self, case: int, lines: list[str]) -> Any:
+        documents = [{"case": case, "line": line} for line in lines]
+        await resolve(self.orders.insert_one({"case": case}))
+        order_count = await resolve(self.orders.count_documents({"case": case}))
+        documents.append({"case": case, "orders": order_count})
+        result = await resolve(self.lines.insert_many(documents))
+        return len(result.inserted_ids)
 
-    @drawn()
-    async def does_nothing(self, record: int, lines: list[str]) -> None:
-        await done(self.orders.find_one({"record": record}))
+    @register()
+    async def does_nothing(self, case: int, lines: list[str]) -> None:
+        await resolve(self.orders.find_one({"case": case}))
 
-    @drawn()
-    async def stores_a_file(self, record: int, lines: list[str]) -> None:
-        await done(self.files.upload_from_stream_with_id(record, str(record), b"text" * 100))
+    @register()
+    async def stores_a_file(self, case: int, lines: list[str]) -> None:
+        await resolve(self.files.upload_from_stream_with_id(case, str(case), b"text" * 100))
 
-    @drawn()
-    async def makes_a_unique_document(self, record: int, lines: list[str]) -> Any:
-        await done(self.unique.insert_one({"_id": f"only {record}", "record": record}))
-        return record
+    @register()
+    async def makes_a_unique_document(self, case: int, lines: list[str]) -> Any:
+        await resolve(self.unique.insert_one({"_id": f"only {case}", "case": case}))
+        return case
 
-    @drawn()
-    async def skips_duplicates(self, record: int, lines: list[str]) -> Any:
+    @register()
+    async def skips_duplicates(self, case: int, lines: list[str]) -> Any:
         skipped = 0
-        for line in [*lines, *lines, record]:
+        for line in [*lines, *lines, case]:
             try:
-                await done(self.unique.insert_one({"_id": line, "record": record}))
+                await resolve(self.unique.insert_one({"_id": line, "case": case}))
             except DuplicateKeyError:
                 skipped += 1
         return skipped
 
-    @drawn()
-    async def takes_the_next_free_number(self, record: int, lines: list[str]) -> None:
-        number = record // 500 * 1000
+    @register()
+    async def takes_the_next_free_number(self, case: int, lines: list[str]) -> None:
+        number = case // 500 * 1000
         while True:
             try:
-                await done(self.numbers.insert_one({"_id": number, "record": record}))
+                await resolve(self.numbers.insert_one({"_id": number, "case": case}))
                 break
             except DuplicateKeyError:
                 number += 1
 
-    @drawn()
-    async def catches_everything(self, record: int, lines: list[str]) -> Any:
+    @register()
+    async def catches_everything(self, case: int, lines: list[str]) -> Any:
         for line in lines:
             with suppress(Exception):
-                await done(self.lines.insert_one({"record": record, "line": line}))
+                await resolve(self.lines.insert_one({"case": case, "line": line}))
         return len(lines)
 
-    @drawn()
-    async def loops_until_it_works(self, record: int, lines: list[str]) -> None:
-        for line in [*lines, record]:
-            await self.until_it_works(
-                partial(lambda line: self.lines.insert_one({"record": record, "line": line}), line)
-            )
+    @register()
+    async def loops_until_it_works(self, case: int, lines: list[str]) -> None:
+        def insert(line):
+            # Each attempt builds a new document, which gets a new _id.
+            return self.lines.insert_one({"case": case, "line": line})
 
-    @drawn(ways=RECORD)
-    async def fails_halfway(self, record: int, lines: list[str]) -> None:
-        await done(self.orders.insert_one({"record": record}))
-        raise ValueError(record)
+        for line in [*lines, case]:
+            await self.retry_forever(partial(insert, line))
 
-    async def note_failure(self, failure: Failure | int, _: None = None) -> str:
-        """Deal with a failed record."""
-        record = failure if isinstance(failure, int) else failure.arguments["record"]
-        await done(self.orders.insert_one({"record": record, "failed": True}))
+    @register(modes=[DECORATED])
+    async def fails_halfway(self, case: int, lines: list[str]) -> None:
+        await resolve(self.orders.insert_one({"case": case}))
+        raise ValueError(case)
+
+    async def store_failure(self, failure: Failure | int, _: None = None) -> str:
+        """Store that a case failed. The reference run passes its number instead of a `Failure`."""
+        case = failure if isinstance(failure, int) else failure.arguments["case"]
+        await resolve(self.orders.insert_one({"case": case, "failed": True}))
         return "failed"
 
-    @drawn(ways=RECORD, on_failure=note_failure)
-    async def leaves_its_failure_to_another(self, record: int, lines: list[str]) -> str:
-        if not self.is_hurried:
-            return await self.note_failure(record)
-        await done(self.orders.insert_one({"record": record}))
-        raise ValueError(record)
+    @register(modes=[DECORATED], on_failure=store_failure)
+    async def leaves_its_failure_to_another(self, case: int, lines: list[str]) -> str:
+        if not self.under_faults:
+            return await self.store_failure(case)
+        await resolve(self.orders.insert_one({"case": case}))
+        raise ValueError(case)
 
-    @drawn(ways=RECORD)
-    async def asks_a_service_that_may_be_closed(self, record: int, lines: list[str]) -> None:
-        await done(self.orders.insert_one({"record": record}))
-        if self.is_hurried and random.random() < 0.5:
-            raise ClosedError
-        await done(self.lines.insert_one({"record": record}))
+    @register(modes=[DECORATED])
+    async def asks_a_service_that_may_be_closed(self, case: int, lines: list[str]) -> None:
+        await resolve(self.orders.insert_one({"case": case}))
+        if self.under_faults and random.random() < 0.5:
+            raise ServiceUnavailableError
+        await resolve(self.lines.insert_one({"case": case}))
 
-    @drawn()
-    async def writes_what_cannot_be_stored(self, record: int, lines: list[str]) -> None:
-        for document in ({"record": record, "shop": self}, {"record": record}, {"record": 2**80}):
+    @register()
+    async def writes_what_cannot_be_stored(self, case: int, lines: list[str]) -> None:
+        for document in ({"case": case, "shop": self}, {"case": case}, {"case": 2**80}):
             with suppress(InvalidDocument, OverflowError):
-                await done(self.orders.insert_many([document]))
+                await resolve(self.orders.insert_many([document]))
 
-    @drawn(
-        ways=RECORD, may_fail=RECORD
-    )  # the client alone does not repeat unordered inserts on servers before 5.0
-    async def ignores_duplicates_in_bulk(self, record: int, lines: list[str]) -> None:
-        documents = [{"_id": line, "record": record} for line in [record, *lines, *lines]]
+    # The client alone does not retry unordered inserts on servers before 5.0.
+    @register(modes=[DECORATED], may_fail_in=[DECORATED])
+    async def ignores_duplicates_in_bulk(self, case: int, lines: list[str]) -> None:
+        documents = [{"_id": line, "case": case} for line in [case, *lines, *lines]]
         try:
-            await done(self.unique.insert_many(documents, ordered=False))
+            await resolve(self.unique.insert_many(documents, ordered=False))
         except BulkWriteError:
-            await done(self.orders.insert_one({"record": record}))
+            await resolve(self.orders.insert_one({"case": case}))
 
-    @drawn(ways=RECORD, may_fail=RECORD)
-    async def ignores_what_is_refused(self, record: int, lines: list[str]) -> None:
-        await done(self.orders.insert_one({"record": record}))
+    @register(modes=[DECORATED], may_fail_in=[DECORATED])
+    async def ignores_what_is_refused(self, case: int, lines: list[str]) -> None:
+        await resolve(self.orders.insert_one({"case": case}))
         with suppress(Exception):
-            await done(
-                self.database.command("ping")
-                if record % 2
-                else self.rival.lines.insert_one({"record": record})
-            )
+            if case % 2:
+                await resolve(self.database.command("ping"))
+            else:
+                await resolve(self.via_other_client.lines.insert_one({"case": case}))
 
-    @drawn(may_lack=True, may_fail=CLIENT)
-    async def repeats_a_write_to_many(self, record: int, lines: list[str]) -> None:
-        await done(self.orders.insert_many([{"record": record, "times": 1} for _ in range(3)]))
-        await self.until_it_works(
-            partial(self.orders.update_many, {"record": record}, {"$inc": {"times": 1}})
+    @register(may_omit_writes=True, may_fail_in=[CLIENT_ONLY])
+    async def repeats_a_write_to_many(self, case: int, lines: list[str]) -> None:
+        await resolve(self.orders.insert_many([{"case": case, "times": 1} for _ in range(3)]))
+        await self.retry_forever(
+            partial(self.orders.update_many, {"case": case}, {"$inc": {"times": 1}})
         )
 
-    @drawn(ways=CLIENT)
-    async def writes_for_longer_than_the_socket_waits(self, record: int, lines: list[str]) -> Any:
-        await done(self.orders.insert_one({"record": record, "times": 1}))
-        slow = (
-            {"record": record, "$where": "sleep(1500) || true"}
-            if self.is_hurried and not record % 5
-            else {"record": record}
-        )
-        return (await done(self.orders.update_one(slow, {"$inc": {"times": 1}}))).modified_count
+    @register(modes=[CLIENT_ONLY])
+    async def writes_for_longer_than_the_socket_waits(self, case: int, lines: list[str]) -> Any:
+        await resolve(self.orders.insert_one({"case": case, "times": 1}))
+        query = {"case": case}
+        if self.under_faults and case % 5 == 0:
+            query["$where"] = "sleep(1500) || true"
+        result = await resolve(self.orders.update_one(query, {"$inc": {"times": 1}}))
+        return result.modified_count
 
-    @drawn(may_fail=RECORD)
-    async def gives_up_a_slow_read(self, record: int, lines: list[str]) -> None:
-        await done(self.orders.insert_one({"record": record}))
+    @register(may_fail_in=[DECORATED])
+    async def gives_up_a_slow_read(self, case: int, lines: list[str]) -> None:
+        await resolve(self.orders.insert_one({"case": case}))
+        slow_query = {"case": case, "$where": "sleep(200) || true"}
         with suppress(ExecutionTimeout):
-            await done(
-                self.orders.find_one(
-                    {"record": record, "$where": "sleep(200) || true"}, max_time_ms=20
-                )
-            )
-        await done(self.lines.insert_one({"record": record}))
+            await resolve(self.orders.find_one(slow_query, max_time_ms=20))
+        await resolve(self.lines.insert_one({"case": case}))
 
-    @drawn()
-    async def writes_elsewhere(self, record: int, lines: list[str]) -> None:
-        await done(self.orders.insert_one({"record": record}))
-        await done(self.elsewhere.insert_one({"record": record}))
-        await done(self.lines.insert_one({"record": record}))
+    @register()
+    async def writes_elsewhere(self, case: int, lines: list[str]) -> None:
+        await resolve(self.orders.insert_one({"case": case}))
+        await resolve(self.other_cluster.insert_one({"case": case}))
+        await resolve(self.lines.insert_one({"case": case}))
 
-    @drawn(ways=RECORD)
-    async def reads_what_others_change(self, record: int, lines: list[str]) -> Any:
-        prices = [await done(self.prices.find_one({"_id": "changing"})) for _ in range(3)]
-        await done(
-            self.orders.insert_one({"record": record, "is_one_price": prices[0] == prices[2]})
+    @register(modes=[DECORATED])
+    async def reads_what_others_change(self, case: int, lines: list[str]) -> Any:
+        prices = [await resolve(self.prices.find_one({"_id": "changing"})) for _ in range(3)]
+        await resolve(
+            self.orders.insert_one({"case": case, "is_one_price": prices[0] == prices[2]})
         )
         return prices[0] == prices[1]
 
-    async def announce(self, record: int) -> None:
-        """Write a document that the handler must see."""
+    async def announce(self, case: int) -> None:
+        """Write a document through another client; the handler that runs next must see it."""
         change = {"$set": {"text": "new"}}
-        await self.until_it_works(
-            partial(self.rival.announced.update_one, {"_id": record}, change, upsert=True)
+        await self.retry_forever(
+            partial(self.via_other_client.announced.update_one, {"_id": case}, change, upsert=True)
         )
 
-    @drawn(before=announce)
-    async def reads_what_was_just_written(self, record: int, lines: list[str]) -> Any:
-        await done(self.orders.insert_one({"record": record}))
-        return await done(self.announced.find_one({"_id": record})) is not None
+    @register(before=announce)
+    async def reads_what_was_just_written(self, case: int, lines: list[str]) -> Any:
+        await resolve(self.orders.insert_one({"case": case}))
+        return await resolve(self.announced.find_one({"_id": case})) is not None
 
-    @drawn(ways=RECORD)
-    async def looks_whether_it_ran(self, record: int, lines: list[str]) -> str | None:
-        if await done(self.orders.find_one({"record": record})):
+    @register(modes=[DECORATED])
+    async def looks_whether_it_ran(self, case: int, lines: list[str]) -> str | None:
+        if await resolve(self.orders.find_one({"case": case})):
             return None
-        await done(self.orders.insert_one({"record": record}))
+        await resolve(self.orders.insert_one({"case": case}))
         return "receipt"
 
-    @drawn(ways=RECORD)
-    async def calls_another_handler(self, record: int, lines: list[str]) -> list[str]:
-        await done(self.orders.insert_one({"record": record}))
-        return [await done(self.book(record, line)) for line in [*lines, *lines]]
+    @register(modes=[DECORATED])
+    async def calls_another_handler(self, case: int, lines: list[str]) -> list[str]:
+        await resolve(self.orders.insert_one({"case": case}))
+        return [await resolve(self.book(case, line)) for line in [*lines, *lines]]
 
-    @drawn()
-    async def calls_itself(self, record: int, lines: list[str]) -> Any:
+    @register()
+    async def calls_itself(self, case: int, lines: list[str]) -> Any:
         if not lines:
             return 0
-        await done(self.lines.insert_one({"record": record, "line": lines[0]}))
-        return 1 + await done(self.handler("calls_itself")(record, lines[1:]))
+        await resolve(self.lines.insert_one({"case": case, "line": lines[0]}))
+        return 1 + await resolve(self.handler("calls_itself")(case, lines[1:]))
 
-    @drawn(ways=RECORD)
-    async def writes_while_it_reads(self, record: int, lines: list[str]) -> None:
-        await done(self.orders.insert_many([{"record": record, "n": n} for n in range(5)]))
-        cursor = self.orders.find({"record": record}, batch_size=2).sort("n", 1)
-        for _ in range(4):  # the last one is never read, and nobody closes the cursor
-            order = await done(cursor.next())
-            await done(self.lines.insert_one({"record": record, "n": order["n"]}))
+    @register(modes=[DECORATED])
+    async def writes_while_it_reads(self, case: int, lines: list[str]) -> None:
+        await resolve(self.orders.insert_many([{"case": case, "n": n} for n in range(5)]))
+        cursor = self.orders.find({"case": case}, batch_size=2).sort("n", 1)
+        # The last document is never read, so the cursor stays open.
+        for _ in range(4):
+            order = await resolve(cursor.next())
+            await resolve(self.lines.insert_one({"case": case, "n": order["n"]}))
 
-    @drawn(kinds=THREADS)
-    async def uses_mongoengine(self, record: int, lines: list[str]) -> Any:
-        package = Package(record=record, lines=lines).save()
+    @register(apis=[SYNC])
+    async def uses_mongoengine(self, case: int, lines: list[str]) -> Any:
+        package = Package(case=case, lines=lines).save()
         package.lines.append("last")
         package.save()
-        Package.objects(record=record).update_one(inc__weight=1)
-        return [package.weight for package in Package.objects(record=record)]
+        Package.objects(case=case).update_one(inc__weight=1)
+        return [package.weight for package in Package.objects(case=case)]
 
-    @drawn(kinds=TASKS)
-    async def uses_beanie(self, record: int, lines: list[str]) -> Any:
-        parcel = await Parcel(record=record, lines=lines).insert()
+    @register(apis=[ASYNC])
+    async def uses_beanie(self, case: int, lines: list[str]) -> Any:
+        parcel = await Parcel(case=case, lines=lines).insert()
         parcel.lines.append("last")
         await parcel.save()
         await parcel.inc({Parcel.weight: 1})
-        return [parcel.weight for parcel in await Parcel.find(Parcel.record == record).to_list()]
+        return [parcel.weight for parcel in await Parcel.find(Parcel.case == case).to_list()]
 
-    @drawn(kinds=THREADS)
-    async def writes_from_a_pool(self, record: int, lines: list[str]) -> Any:
+    @register(apis=[SYNC])
+    async def writes_from_a_pool(self, case: int, lines: list[str]) -> Any:
         with ThreadPoolExecutor(2) as pool:
-            documents = [{"record": record, "line": line} for line in lines]
+            documents = [{"case": case, "line": line} for line in lines]
             writes = [
                 pool.submit(copy_context().run, self.lines.insert_one, document)
                 for document in documents
             ]
         return len([write.result().inserted_id for write in writes])
 
-    @drawn(kinds=TASKS)
-    async def gathers(self, record: int, lines: list[str]) -> Any:
-        writes = [
-            self.lines.insert_one({"record": record, "line": line}) for line in [*lines, record]
-        ]
+    @register(apis=[ASYNC])
+    async def gathers(self, case: int, lines: list[str]) -> Any:
+        writes = [self.lines.insert_one({"case": case, "line": line}) for line in [*lines, case]]
         return len(await asyncio.gather(*writes))
 
-    @drawn(kinds=TASKS)
-    async def groups_and_shields(self, record: int, lines: list[str]) -> None:
+    @register(apis=[ASYNC])
+    async def groups_and_shields(self, case: int, lines: list[str]) -> None:
         async with asyncio.TaskGroup() as group:
             for line in lines:
-                group.create_task(self.lines.insert_one({"record": record, "line": line}))
-        await asyncio.shield(self.orders.insert_one({"record": record}))
-        await asyncio.wait_for(self.orders.insert_one({"record": record}), 60)
+                group.create_task(self.lines.insert_one({"case": case, "line": line}))
+        await asyncio.shield(self.orders.insert_one({"case": case}))
+        await asyncio.wait_for(self.orders.insert_one({"case": case}), 60)
 
-    @drawn(kinds=TASKS, ways=RECORD)
-    async def leaves_while_others_write(self, record: int, lines: list[str]) -> None:
+    @register(apis=[ASYNC], modes=[DECORATED])
+    async def leaves_while_others_write(self, case: int, lines: list[str]) -> None:
         writes = [
-            asyncio.create_task(self.lines.insert_one({"record": record, "line": line}))
-            for line in [*lines, record]
+            asyncio.create_task(self.lines.insert_one({"case": case, "line": line}))
+            for line in [*lines, case]
         ]
-        if record % 2 or not self.is_hurried:
-            await asyncio.gather(*writes[: 1 if self.is_hurried else None])
+        if not self.under_faults:
+            await asyncio.gather(*writes)
+        elif case % 2:
+            await asyncio.gather(writes[0])
 
-    @drawn(kinds=TASKS, ways=RECORD, may_fail=RECORD)
-    async def writes_again_after_a_timeout(self, record: int, lines: list[str]) -> None:
-        for line in [*lines, record]:
+    @register(apis=[ASYNC], modes=[DECORATED], may_fail_in=[DECORATED])
+    async def writes_again_after_a_timeout(self, case: int, lines: list[str]) -> None:
+        for line in [*lines, case]:
+            timeout = random.Random(str(line)).random() / 100 if self.under_faults else None
             try:
-                async with asyncio.timeout(
-                    random.Random(str(line)).random() / 100 if self.is_hurried else None
-                ):
-                    await self.lines.insert_one({"record": record, "line": line})
+                async with asyncio.timeout(timeout):
+                    await self.lines.insert_one({"case": case, "line": line})
             except TimeoutError:
-                await self.lines.insert_one({"record": record, "line": line})
+                await self.lines.insert_one({"case": case, "line": line})
 
-    @drawn(kinds=TASKS, ways=RECORD, may_fail=RECORD, may_lack=True)
-    async def stops_waiting(self, record: int, lines: list[str]) -> None:
+    @register(apis=[ASYNC], modes=[DECORATED], may_fail_in=[DECORATED], may_omit_writes=True)
+    async def stops_waiting(self, case: int, lines: list[str]) -> None:
+        timeout = random.Random(case).random() / 100 if self.under_faults else None
         try:
-            async with asyncio.timeout(
-                random.Random(record).random() / 100 if self.is_hurried else None
-            ):
-                for line in [*lines, record]:
-                    await self.lines.insert_one({"record": record, "line": line})
+            async with asyncio.timeout(timeout):
+                for line in [*lines, case]:
+                    await self.lines.insert_one({"case": case, "line": line})
         except TimeoutError:
-            await self.orders.find_one({"record": record})
+            await self.orders.find_one({"case": case})
 
-    @drawn()
-    async def makes_random_calls(self, record: int, lines: list[str]) -> list[Any]:
-        draw = random.Random(record)
-        return [
-            await _make(draw.choice(CALLS), self.calls, record, draw)
-            for _ in range(draw.randrange(1, 8))
-        ]
+    @register()
+    async def makes_random_calls(self, case: int, lines: list[str]) -> list[Any]:
+        return await run_random_operations(RETRYABLE_OPERATIONS, self.calls, case)
 
-    @drawn(ways=RECORD)
-    async def makes_any_calls(self, record: int, lines: list[str]) -> list[Any]:
-        draw = random.Random(record)
-        return [
-            await _make(draw.choice([*CALLS, *MULTI_CALLS]), self.calls, record, draw)
-            for _ in range(draw.randrange(1, 8))
-        ]
+    @register(modes=[DECORATED])
+    async def makes_any_calls(self, case: int, lines: list[str]) -> list[Any]:
+        return await run_random_operations(ALL_OPERATIONS, self.calls, case)
 
 
-async def book(shop: Shop, record: int, line: str) -> str:
-    """Book a line, once."""
-    await done(shop.lines.insert_one({"record": record, "line": line}))
+async def book(shop: Shop, case: int, line: str) -> str:
+    """Store one order line. Other handlers call this as a nested handler, through `Shop.book`."""
+    await resolve(shop.lines.insert_one({"case": case, "line": line}))
     return f"booked {line}"
-
-
-async def _make(call: Any, calls: Any, record: int, draw: random.Random) -> Any:
-    """Make a call with the record's documents, of which `n` chooses some; return what its result tells."""
-    result = await done(call(calls, {"record": record}, draw.randrange(3), draw))
-    if isinstance(result, dict):
-        return result["n"]
-    told = (
-        "inserted_count",
-        "modified_count",
-        "deleted_count",
-    )  # not matched_count, which is lost with a bulk's reply
-    return (
-        result if isinstance(result, int | None) else [getattr(result, name, None) for name in told]
-    )
-
-
-def _bulk(calls: Any, ours: dict[str, int], _: int, draw: random.Random) -> Any:
-    """Write in bulk: what an ordered one leaves depends on each member's being evaluated once, in its place."""
-    members: list[Any] = []
-    for _ in range(draw.randrange(1, 7)):
-        chosen, n = {**ours, "n": draw.randrange(3)}, draw.randrange(3)
-        changes = UpdateOne(chosen, {"$set": {"n": n}}), UpdateOne(chosen, {"$inc": {"n": 1}})
-        upsert = UpdateOne(chosen, {"$max": {"n": n}}, upsert=True)
-        members.append(
-            draw.choice((InsertOne({**ours, "n": n}), *changes, upsert, DeleteOne(chosen)))
-        )
-    return calls.bulk_write(members)
-
-
-async def _read(calls: Any, ours: dict[str, int], _: int, draw: random.Random) -> int:
-    cursor = calls.find(
-        ours, batch_size=2
-    )  # further batches are not asked for again outside a record
-    return sum(10 ** document["n"] for document in await done(cursor.to_list()))
-
-
-_MORE = {"$inc": {"n": 1}}
-CALLS: list[Any] = [
-    lambda calls, ours, n, draw: calls.insert_one({**ours, "n": n}),
-    lambda calls, ours, n, draw: calls.insert_many([{**ours, "n": each} for each in range(n + 1)]),
-    lambda calls, ours, n, draw: calls.update_one({**ours, "n": n}, _MORE, upsert=True),
-    lambda calls, ours, n, draw: calls.replace_one({**ours, "n": 1}, {**ours, "n": n}, upsert=True),
-    lambda calls, ours, n, draw: calls.delete_one({**ours, "n": n}),
-    lambda calls, ours, n, draw: calls.find_one_and_update(ours, _MORE, sort=[("n", 1)]),
-    lambda calls, ours, n, draw: calls.find_one_and_delete(
-        {**ours, "n": {"$gte": 1}}, sort=[("n", 1)]
-    ),
-    lambda calls, ours, n, draw: calls.count_documents(ours),
-    _bulk,
-    _bulk,
-]
-MULTI_CALLS: list[Any] = [
-    _read,
-    lambda calls, ours, n, draw: calls.insert_many(
-        [{**ours, "n": each} for each in range(n + 1)], ordered=False
-    ),
-    lambda calls, ours, n, draw: calls.update_many(ours, _MORE),
-    lambda calls, ours, n, draw: calls.delete_many({**ours, "n": n}),
-]

@@ -1,4 +1,8 @@
-"""`python -m tests.campaign.mutants [WORD]`: takes one rule of `rules.txt` out at a time; exit 1 if that is noticed nowhere."""
+"""Mutation testing: remove each rule in `rules.txt` from the source, and expect a test to fail.
+
+`python -m tests.campaign.mutants [TEXT]` runs all mutants, or those whose rule contains TEXT. It
+exits with status 1 if a mutant survives.
+"""
 
 from __future__ import annotations
 
@@ -13,107 +17,125 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import pytest
+
 import saferetry
 from tests.campaign.campaign import Campaign
 
 _SOURCE = Path(saferetry.__file__).parent
 _RULES = Path(__file__).with_name("rules.txt")
 _SEED = 1
-_PARTS = ((0, 60), (60, 420), (480, 420))  # records: most mutants are seen in the first
-_STUCK = 20.0  # seconds without an end of any call
+# (first case, count). The first batch is small because it already kills most mutants.
+_BATCHES = ((0, 60), (60, 420), (480, 420))
+_STALL_TIMEOUT = 20.0  # seconds
 
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """A rule, the text that takes it out, and in which handlers and faults (see `plan`) or tests that shows."""
+    """A change to the source that breaks one rule of the design.
+
+    Attributes:
+        rule: The rule in words.
+        text: A quote from the source, in the form `before «old → new» after`.
+        focus: What must detect the change: pytest arguments if it starts with "tests/", otherwise
+            a focus for the campaign (see `plans.draw_plan`).
+    """
 
     rule: str
     text: str
     focus: str
 
     def write(self, folder: Path) -> None:
-        """Write a copy of the source without the rule.
+        """Write a mutated copy of the package into `folder`.
 
         Raises:
-            LookupError: the text is not in the source, or more than once: the rule has moved, and `rules.txt` must follow.
+            LookupError: The quote does not occur exactly once, so `rules.txt` needs updating.
         """
         before, old, new, after = re.split("«| →|»", self.text)
-        pattern = re.compile("(" + r")\s*(".join(map(_loosely, (before, old, after))) + ")")
-        found = [
+        groups = [f"({_pattern_for(code)})" for code in (before, old, after)]
+        pattern = re.compile(r"\s*".join(groups))
+        matches = [
             (path, match)
             for path in _SOURCE.rglob("*.py")
             for match in pattern.finditer(path.read_text())
         ]
-        if len(found) != 1:
-            raise LookupError(f"{self.rule}: its text is {len(found)} times in the source")
-        ((path, match),) = found
-        shutil.copytree(_SOURCE, folder / _SOURCE.name)
-        text = f"{match.string[: match.start(2)]}{new.strip()}{match.string[match.end(2) :]}"
-        (folder / _SOURCE.name / path.relative_to(_SOURCE)).write_text(text)
+        if len(matches) != 1:
+            raise LookupError(f"{self.rule}: the quote occurs {len(matches)} times in the source")
+        path, match = matches[0]
+        start, end = match.span(2)
+        mutated = match.string[:start] + new.strip() + match.string[end:]
+        package = folder / _SOURCE.name
+        shutil.copytree(_SOURCE, package)
+        (package / path.relative_to(_SOURCE)).write_text(mutated)
 
 
-def _loosely(text: str) -> str:
-    """Return the pattern of a text, wherever its lines break."""
-    return r"\s*".join(map(re.escape, re.findall(r"\w+|[^\w\s]", text)))
+def _pattern_for(code: str) -> str:
+    """Return a regular expression that matches `code` with any whitespace between its tokens."""
+    tokens = re.findall(r"\w+|[^\w\s]", code)
+    return r"\s*".join(map(re.escape, tokens))
 
 
-def mutants() -> list[Mutant]:
-    """Read them."""
-    groups = [group.splitlines() for group in _RULES.read_text().split("\n# ")[1:]]
-    return [
-        Mutant(rule, text, focus)
-        for focus, *lines in groups
-        for line in lines
-        for rule, _, text in [line.partition(": ")]
-    ]
+def load_mutants() -> list[Mutant]:
+    """Parse `rules.txt`: a preamble, then `# focus` headers with `rule: quote` lines below."""
+    _preamble, *sections = _RULES.read_text().split("\n# ")
+    mutants = []
+    for section in sections:
+        focus, *lines = section.splitlines()
+        for line in lines:
+            rule, _, text = line.partition(": ")
+            mutants.append(Mutant(rule, text, focus))
+    return mutants
 
 
-def noticed(mutant: Mutant, campaign: Campaign) -> str:
-    """Let the campaign or a test run on a mutant; say what was noticed first, or nothing."""
+def first_failure(mutant: Mutant, campaign: Campaign) -> str:
+    """Test a mutant and describe the first failure. Return an empty string if it survives."""
     with TemporaryDirectory(prefix="mutant-") as folder:
         mutant.write(Path(folder))
+        # Makes child processes import the mutated package.
         os.environ["PYTHONPATH"] = folder
         if mutant.focus.startswith("tests/"):
-            command = [
-                sys.executable,
-                "-m",
-                "pytest",
-                "-qx",
-                "-p",
-                "no:cacheprovider",
-                *shlex.split(mutant.focus),
-            ]
-            done = subprocess.run(command, check=False, capture_output=True, text=True)
-            return (
-                "".join(re.findall("^FAILED.*", done.stdout, re.MULTILINE))
-                if done.returncode == 1
-                else ""
-            )
-        try:
-            for first, count in _PARTS:
-                (outcome,) = campaign.run(first, count, focus=mutant.focus)
-                for number, problem in outcome.wrong.items():
-                    return f"--seed {_SEED} --only {number} --focus {mutant.focus!r}: {problem}"
-                if outcome.left_open:
-                    return f"--seed {_SEED} --focus {mutant.focus!r}: left open: {outcome.left_open[0]}"
-        except (TimeoutError, RuntimeError) as exc:
-            return f"--seed {_SEED} --focus {mutant.focus!r}: {exc}"
+            return _first_pytest_failure(shlex.split(mutant.focus))
+        return _first_campaign_failure(campaign, mutant.focus)
+
+
+def _first_pytest_failure(arguments: list[str]) -> str:
+    command = [sys.executable, "-m", "pytest", "-qx", "-p", "no:cacheprovider", *arguments]
+    process = subprocess.run(command, check=False, capture_output=True, text=True)
+    if process.returncode != pytest.ExitCode.TESTS_FAILED:
+        return ""
+    return "".join(re.findall("^FAILED.*", process.stdout, re.MULTILINE))
+
+
+def _first_campaign_failure(campaign: Campaign, focus: str) -> str:
+    flags = f"--seed {_SEED} --focus {focus!r}"
+    try:
+        for first, count in _BATCHES:
+            (report,) = campaign.run(first, count, focus=focus)
+            if report.failed_cases:
+                case = min(report.failed_cases)
+                return f"--only {case} {flags}: {report.failed_cases[case]}"
+            if report.abandoned_transactions:
+                return f"{flags}: abandoned transaction: {report.abandoned_transactions[0]}"
+    except (TimeoutError, RuntimeError) as exc:
+        return f"{flags}: {exc}"
     return ""
 
 
 def main() -> int:
-    """Run all mutants, or those whose rule contains a text."""
-    word, survived, began = " ".join(sys.argv[1:]), 0, time.monotonic()
-    with Campaign(_SEED, patience=_STUCK, beside=0) as campaign:
-        for mutant in (each for each in mutants() if word in each.rule):
-            start, how = time.monotonic(), noticed(mutant, campaign)
-            survived += not how
-            print(
-                f"{time.monotonic() - start:3.0f} s  {mutant.rule}: {how[:200] or 'SURVIVED'}",
-                flush=True,
-            )
-    print(f"survived: {survived}, after {time.monotonic() - began:.0f} s")
-    return 1 if survived else 0
+    text = " ".join(sys.argv[1:])
+    selected = [mutant for mutant in load_mutants() if text in mutant.rule]
+    survivors = 0
+    started = time.monotonic()
+    with Campaign(_SEED, stall_timeout=_STALL_TIMEOUT, control_share=0) as campaign:
+        for mutant in selected:
+            mutant_started = time.monotonic()
+            failure = first_failure(mutant, campaign)
+            if not failure:
+                survivors += 1
+            elapsed = time.monotonic() - mutant_started
+            print(f"{elapsed:3.0f} s  {mutant.rule}: {failure[:200] or 'SURVIVED'}", flush=True)
+    print(f"survived: {survivors}, after {time.monotonic() - started:.0f} s")
+    return 1 if survivors else 0
 
 
 if __name__ == "__main__":

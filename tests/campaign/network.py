@@ -1,4 +1,7 @@
-"""The network between the workers and a server: it does to a command what its worker has asked for."""
+"""A proxy in front of a mongod that injects the faults that workers request.
+
+`plans` describes the kinds of fault.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +10,10 @@ import contextlib
 import os
 import re
 import signal
+import struct
 import threading
 import time
+from asyncio import StreamReader, StreamWriter
 from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
@@ -16,170 +21,193 @@ from typing import Any, Self
 
 import bson
 
-_LATE, _CLOSED = (
-    0.2,
-    0.3,
-)  # seconds that a reply is late, and in which every second new connection is closed
-_NOT_LOGGED_IN = {
+from tests.campaign.plans import AUTHENTICATION_FAILED, NOT_WRITABLE_PRIMARY, WRITE_CONFLICT
+
+_REPLY_DELAY = 0.2  # seconds
+_REFUSAL_PERIOD = 0.3  # seconds during which every other new connection is closed
+
+_HEADER = struct.Struct("<iiii")  # messageLength, requestID, responseTo, opCode
+_OP_MSG = 2013
+_BODY_PREFIX = bytes(5)  # flagBits and the section kind
+_BODY_OFFSET = _HEADER.size + len(_BODY_PREFIX)
+_COMMAND_NAME_OFFSET = _BODY_OFFSET + 5  # after the document's length and the element's type
+
+_AUTHENTICATION_ERROR = {
     "ok": 0.0,
-    "code": 18,
+    "code": AUTHENTICATION_FAILED,
     "codeName": "AuthenticationFailed",
     "errmsg": "Authentication failed.",
 }
-_TAKEN_OVER = re.compile(
-    r"transaction (\d+) on session (.*) because a newer transaction (\d+)"
-)  # mongod's words
-_AS_MONGOS_SAYS = r"txnNumber \1 is less than last txnNumber \3 seen in session \2"
+# The two servers word the error for an outdated txnNumber differently.
+_MONGOD_WORDING = re.compile(r"transaction (\d+) on session (.*) because a newer transaction (\d+)")
+_MONGOS_WORDING = r"txnNumber \1 is less than last txnNumber \3 seen in session \2"
+
+# By request id: the fault to apply to the reply, and the id of the process that requested it.
+_PendingFaults = dict[int, tuple[str, int]]
 
 
-class Network:
-    """The way to the mongod at a port, for its clients and the other members, while the context is open.
+class FaultProxy:
+    """A context manager that forwards traffic from clients and other members to one mongod.
 
-    A worker asks for a fault with a file in `folder`, named like the request that it is about to send. `seen` counts them.
+    Args:
+        target_port: The port of the mongod on 127.0.0.1.
+        folder: Where a worker requests a fault before it sends a command: it writes
+            "KIND [CODE] PID" to a file that is named after the command's request id.
+        fault_counts: Incremented for each injected fault.
     """
 
-    def __init__(self, target: int, folder: Path, seen: Counter[str]) -> None:
-        self._target, self._folder, self.seen = target, folder, seen
-        self._refused_logins, self._closed_until, self._links = 0, 0.0, 0
-        self._open: set[object] = set()  # asyncio itself forgets a task whose client has left
+    def __init__(self, target_port: int, folder: Path, fault_counts: Counter[str]) -> None:
+        self._target_port = target_port
+        self._folder = folder
+        self._fault_counts = fault_counts
+        self._logins_to_reject = 0
+        self._refuse_until = 0.0
+        self._connection_count = 0
+        # asyncio drops its own reference to a task once the client has disconnected.
+        self._tasks: set[asyncio.Task] = set()
 
     def __enter__(self) -> Self:
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()
-        listening = asyncio.start_server(self._link, "127.0.0.1", 0)
+        listening = asyncio.start_server(self._serve, "127.0.0.1", 0)
         self._server = asyncio.run_coroutine_threadsafe(listening, self._loop).result()
         self.port: int = self._server.sockets[0].getsockname()[1]
         return self
 
     def __exit__(self, *_: object) -> None:
         self._loop.call_soon_threadsafe(self._server.close)
-        asyncio.run_coroutine_threadsafe(_end_the_others(), self._loop).result()
+        asyncio.run_coroutine_threadsafe(_cancel_other_tasks(), self._loop).result()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
 
-    async def _link(self, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
-        self._links += 1
+    async def _serve(self, requests: StreamReader, client: StreamWriter) -> None:
+        """Forward one connection in both directions until it closes."""
+        self._connection_count += 1
         with contextlib.closing(client), contextlib.suppress(OSError, asyncio.CancelledError):
-            if time.monotonic() < self._closed_until and self._links % 2:
+            if time.monotonic() < self._refuse_until and self._connection_count % 2:
                 return
-            replies, server = await asyncio.open_connection("127.0.0.1", self._target)
-            struck: dict[
-                bytes, Any
-            ] = {}  # by request: what befalls its reply, and who has asked for it
-            asking = asyncio.ensure_future(self._ask(requests, client, server, struck))
-            asking.add_done_callback(lambda _: server.close())  # which ends the replies
-            self._open.add(task := asyncio.current_task())
+            replies, server = await asyncio.open_connection("127.0.0.1", self._target_port)
+            pending: _PendingFaults = {}
+            sender = asyncio.create_task(self._forward_requests(requests, client, server, pending))
+            # Closing the connection to the server also ends `_forward_replies`.
+            sender.add_done_callback(lambda _: server.close())
+            task = asyncio.current_task()
+            self._tasks.add(task)
+            as_mongos = self._connection_count % 2 == 0
             try:
-                await self._answer(replies, client, struck, is_mongos=self._links % 2 == 0)
+                await self._forward_replies(replies, client, pending, as_mongos=as_mongos)
             finally:
-                asking.cancel()
-                self._open.discard(task)
+                sender.cancel()
+                self._tasks.discard(task)
 
-    async def _ask(
-        self, requests: asyncio.StreamReader, client: Any, server: Any, struck: dict[bytes, Any]
+    async def _forward_requests(
+        self,
+        requests: StreamReader,
+        client: StreamWriter,
+        server: StreamWriter,
+        pending: _PendingFaults,
     ) -> None:
-        while data := await _message(requests):
-            number = data[4:8]
-            if self._refused_logins and data[26:39] == b"saslContinue\0":
-                self._refused_logins -= 1
-                self.seen["login refused"] += 1
-                client.write(_reply(number, _NOT_LOGGED_IN))
+        while message := await _read_message(requests):
+            _, request_id, _, _ = _HEADER.unpack_from(message)
+            is_login = message.startswith(b"saslContinue\0", _COMMAND_NAME_OFFSET)
+            if is_login and self._logins_to_reject:
+                self._logins_to_reject -= 1
+                self._fault_counts["authentication failed"] += 1
+                client.write(_encode_reply(request_id, _AUTHENTICATION_ERROR))
                 continue
-            request = self._folder / str(int.from_bytes(number, "little", signed=True))
-            if request.exists():
-                kind, *code, process = request.read_text().split()
-                request.unlink()
+            fault_file = self._folder / str(request_id)
+            if fault_file.exists():
+                kind, *arguments, pid = fault_file.read_text().split()
+                fault_file.unlink()
                 if kind == "cut":
-                    self.seen[kind] += 1
-                    server.write(data[: len(data) // 2])
+                    self._fault_counts[kind] += 1
+                    server.write(message[: len(message) // 2])
                     return
                 if kind in ("mongod", "mongos"):
-                    self.seen[f"{kind} {code[0]}"] += 1
-                    client.write(
-                        _reply(number, _not_now(data, int(code[0]), is_mongos=kind == "mongos"))
-                    )
+                    code = int(arguments[0])
+                    self._fault_counts[f"{kind} {code}"] += 1
+                    error = _transient_error(message, code, as_mongos=kind == "mongos")
+                    client.write(_encode_reply(request_id, error))
                     continue
-                struck[number] = kind, int(process)
-            server.write(data)
+                pending[request_id] = (kind, int(pid))
+            server.write(message)
 
-    async def _answer(
+    async def _forward_replies(
         self,
-        replies: asyncio.StreamReader,
-        client: Any,
-        struck: dict[bytes, Any],
+        replies: StreamReader,
+        client: StreamWriter,
+        pending: _PendingFaults,
         *,
-        is_mongos: bool,
+        as_mongos: bool,
     ) -> None:
-        while data := await _message(replies):
-            if data[8:12] in struck:
-                kind, process = struck.pop(data[8:12])
-                self.seen[kind] += 1
-                if kind in ("killed", "stopped"):
-                    os.kill(process, signal.SIGKILL if kind == "killed" else signal.SIGSTOP)
-                elif kind == "refused":
-                    self._closed_until = time.monotonic() + _CLOSED
-                elif kind == "login":
-                    self._refused_logins = 2
-                elif kind == "late":
-                    await asyncio.sleep(_LATE)
+        while message := await _read_message(replies):
+            _, _, response_to, _ = _HEADER.unpack_from(message)
+            if response_to in pending:
+                kind, pid = pending.pop(response_to)
+                await self._inject_before_reply(kind, pid)
                 if kind not in ("stopped", "late", "interrupted"):
                     return  # the reply is lost
-            elif is_mongos and b"because a newer transaction" in data:
-                answer = bson.decode(data[21:])
-                data = _reply(
-                    data[8:12],
-                    {**answer, "errmsg": _TAKEN_OVER.sub(_AS_MONGOS_SAYS, answer["errmsg"])},
-                )
-            client.write(data)
+            elif as_mongos and b"because a newer transaction" in message:
+                reply = bson.decode(message[_BODY_OFFSET:])
+                reply["errmsg"] = _MONGOD_WORDING.sub(_MONGOS_WORDING, reply["errmsg"])
+                message = _encode_reply(response_to, reply)
+            client.write(message)
+
+    async def _inject_before_reply(self, kind: str, pid: int) -> None:
+        self._fault_counts[kind] += 1
+        if kind == "killed":
+            os.kill(pid, signal.SIGKILL)
+        elif kind == "stopped":
+            os.kill(pid, signal.SIGSTOP)
+        elif kind == "refused":
+            self._refuse_until = time.monotonic() + _REFUSAL_PERIOD
+        elif kind == "login":
+            self._logins_to_reject = 2
+        elif kind == "late":
+            await asyncio.sleep(_REPLY_DELAY)
 
 
-async def _end_the_others() -> None:
+async def _cancel_other_tasks() -> None:
     others = asyncio.all_tasks() - {asyncio.current_task()}
     for task in others:
         task.cancel()
     await asyncio.gather(*others, return_exceptions=True)
 
 
-async def _message(reader: asyncio.StreamReader) -> bytes:
-    """Return the next one, or nothing at the end of the connection."""
+async def _read_message(reader: StreamReader) -> bytes:
+    """Return the next wire protocol message, or no bytes if the connection has closed."""
     try:
-        head = await reader.readexactly(16)
-        return head + await reader.readexactly(int.from_bytes(head[:4], "little") - 16)
+        header = await reader.readexactly(_HEADER.size)
+        length, *_ = _HEADER.unpack(header)
+        return header + await reader.readexactly(length - _HEADER.size)
     except (asyncio.IncompleteReadError, OSError):
         return b""
 
 
-def _reply(number: bytes, answer: Mapping[str, Any]) -> bytes:
-    body = bson.encode(answer)
-    return (
-        (21 + len(body)).to_bytes(4, "little")
-        + bytes(4)
-        + number
-        + (2013).to_bytes(4, "little")
-        + bytes(5)
-        + body
-    )
+def _encode_reply(response_to: int, reply: Mapping[str, Any]) -> bytes:
+    body = bson.encode(reply)
+    header = _HEADER.pack(_BODY_OFFSET + len(body), 0, response_to, _OP_MSG)
+    return header + _BODY_PREFIX + body
 
 
-def _not_now(command: bytes, code: int, *, is_mongos: bool) -> dict[str, Any]:
-    """Return the refusal of a command that is not run."""
-    name, error = command[26 : command.index(0, 26)].decode(), {"code": code, "errmsg": "not now"}
-    if is_mongos:  # it gives no labels, and puts a write's error into its list
-        is_write = name in ("insert", "update", "delete")
-        return (
-            {"ok": 1.0, "n": 0, "nModified": 0, "writeErrors": [{"index": 0, **error}]}
-            if is_write
-            else {"ok": 0.0, **error}
-        )
+def _transient_error(message: bytes, code: int, *, as_mongos: bool) -> dict[str, Any]:
+    """Build the reply with which a server rejects a command without executing it."""
+    name_end = message.index(0, _COMMAND_NAME_OFFSET)
+    command = message[_COMMAND_NAME_OFFSET:name_end].decode()
+    error = {"code": code, "errmsg": "injected transient error"}
+    if as_mongos:
+        # mongos adds no error labels, and reports a failed write in writeErrors.
+        if command in ("insert", "update", "delete"):
+            return {"ok": 1.0, "n": 0, "nModified": 0, "writeErrors": [{"index": 0, **error}]}
+        return {"ok": 0.0, **error}
+
+    in_transaction = b"autocommit\0" in message
+    ends_transaction = command in ("commitTransaction", "abortTransaction")
     labels = []
-    if (
-        code in (112, 10107)
-        and b"autocommit\0" in command
-        and name not in ("commitTransaction", "abortTransaction")
-    ):
+    if code in (WRITE_CONFLICT, NOT_WRITABLE_PRIMARY) and in_transaction and not ends_transaction:
         labels = ["TransientTransactionError"]
-    elif code == 10107 and b"txnNumber\0" in command:
+    elif code == NOT_WRITABLE_PRIMARY and b"txnNumber\0" in message:
         labels = ["RetryableWriteError"]
     return {"ok": 0.0, **error, "errorLabels": labels}

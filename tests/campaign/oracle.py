@@ -1,110 +1,153 @@
-"""Judges a part: each record left, and returned, what an undisturbed execution does."""
+"""Checks that each case stored and returned the same as in the reference run."""
 
 from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from pymongo import MongoClient
+from pymongo.database import Database
 
-from tests.campaign.plans import Job, Plan, plan
+from tests.campaign.jobs import Event, Job, Variant, read_log
+from tests.campaign.plans import Plan, draw_plan
 
 
 @dataclass
-class Outcome:
-    """What was seen."""
+class Report:
+    """The findings for one batch of cases.
 
-    records: int = 0
-    ends: Counter[str] = field(
-        default_factory=Counter
-    )  # how many calls returned, raised, and were made again
-    wrong: dict[int, str] = field(
-        default_factory=dict
-    )  # what was wrong with a record, by its number
-    left_open: list[str] = field(default_factory=list)  # transactions that no living process ends
+    Attributes:
+        cases: How many cases ran.
+        outcome_counts: How many calls returned, raised or were redelivered, by error name.
+        failed_cases: A description of each failure, by case number.
+        abandoned_transactions: Transactions left open by workers that were not killed.
+        cold_starts: How many cold starts ran.
+        failed_cold_starts: A description of each cold start that failed.
+        control: The report for PyMongo with a retry loop under the same faults.
+    """
+
+    cases: int = 0
+    outcome_counts: Counter[str] = field(default_factory=Counter)
+    failed_cases: dict[int, str] = field(default_factory=dict)
+    abandoned_transactions: list[str] = field(default_factory=list)
     cold_starts: int = 0
-    wrong_cold_starts: list[str] = field(default_factory=list)
-    plain: Outcome | None = None  # what PyMongo with a retry loop did beside it
+    failed_cold_starts: list[str] = field(default_factory=list)
+    control: Report | None = None
 
-
-def judge(client: MongoClient[dict[str, Any]], job: Job) -> Outcome:
-    """Compare what the workers left with what those without faults did."""
-    outcome = Outcome(job.numbers[1] - job.numbers[0])
-    left, right = _effects(client[job.way]), _effects(client["undisturbed"])
-    ends, right_ends = _ends(job), _ends(replace(job, way="undisturbed"))
-    for number in range(*job.numbers):
-        outcome.ends.update(
-            end[0] if end[0] == "returned" else f"{end[0]} {end[1]}" for end in ends[number]
+    @property
+    def failure_count(self) -> int:
+        return (
+            len(self.failed_cases) + len(self.failed_cold_starts) + len(self.abandoned_transactions)
         )
-        ends[number] = [end for end in ends[number] if end[0] != "again"]
-        drawn = plan(job.seed, number, job.focus)
-        if problem := _problem(
-            drawn, left[number], right[number], ends[number], right_ends[number][0]
-        ):
-            way = "record" if drawn.is_once else "client"
-            outcome.wrong[number] = (
-                f"{drawn.handler.name} ({way}, {drawn.faults}, {drawn.places}): {problem}"
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """How one call of a handler ended."""
+
+    event: str
+    value: Any  # the result, or the name of the error
+    details: list[str] = field(compare=False)
+
+    @property
+    def label(self) -> str:
+        return self.event if self.event == Event.RETURNED else f"{self.event} {self.value}"
+
+
+def compare_with_reference(client: MongoClient, job: Job) -> Report:
+    """Compare the documents and logs of a job's variant with those of the reference run."""
+    effects = _read_effects(client[job.variant])
+    expected_effects = _read_effects(client[Variant.REFERENCE])
+    outcomes = _read_outcomes(job.folder, job.variant)
+    expected_outcomes = _read_outcomes(job.folder, Variant.REFERENCE)
+
+    report = Report(cases=len(job.cases))
+    for case in job.cases:
+        report.outcome_counts.update(outcome.label for outcome in outcomes[case])
+        plan = draw_plan(job.seed, case, job.focus)
+        problem = _find_problem(
+            plan, effects[case], expected_effects[case], outcomes[case], expected_outcomes[case][0]
+        )
+        if problem:
+            report.failed_cases[case] = (
+                f"{plan.handler.name} ({plan.mode}, {plan.faults}, {plan.positions}): {problem}"
             )
-    return outcome
+    return report
 
 
-def _ends(job: Job) -> defaultdict[int, list[Any]]:
-    """Return how the calls for each record ended, in one way of doing them."""
-    ends = defaultdict[int, list[Any]](list)
-    for log in Path(job.folder).glob(f"{job.way}-*.log"):
-        for what, number, *rest in map(json.loads, log.read_text().splitlines()):
-            if what != "struck":
-                ends[number].append([what, *rest])
-    return ends
+def _find_problem(
+    plan: Plan,
+    effects: Counter[str],
+    expected_effects: Counter[str],
+    outcomes: list[Outcome],
+    expected_outcome: Outcome,
+) -> str | None:
+    """Describe how a case deviates from the reference run, or return None if it is correct."""
+    outcomes = [outcome for outcome in outcomes if outcome.event != Event.REDELIVERED]
+    if len(outcomes) != len(plan.positions):
+        return f"finished {len(outcomes)} times instead of {len(plan.positions)}"
+
+    if expected_outcome.event == Event.RAISED:
+        # A failed call must store nothing, but the reference run has no transaction to abort.
+        expected_effects = Counter()
+    if plan.mode in plan.handler.may_fail_in:
+        outcomes = [outcome for outcome in outcomes if outcome.event == Event.RETURNED]
+        if plan.is_decorated and not outcomes:
+            expected_effects = Counter()
+
+    unexpected = [outcome for outcome in outcomes if outcome != expected_outcome]
+    if unexpected:
+        return f"ended with {unexpected} instead of {expected_outcome}"
+
+    extra = effects - expected_effects
+    missing = expected_effects - effects
+    if extra or (missing and not plan.handler.may_omit_writes):
+        return f"stored {dict(effects)} instead of {dict(expected_effects)}"
+    return None
 
 
-def _problem(
-    drawn: Plan, left: Counter[str], right: Counter[str], ends: list[Any], right_end: Any
-) -> str:
-    """Say what is wrong with a record."""
-    if len(ends) != len(drawn.places):
-        return f"ended {len(ends)} times instead of {len(drawn.places)}"
-    if right_end[0] == "raised":
-        right = Counter()  # all or nothing
-    if ("record" if drawn.is_once else "client") in drawn.handler.may_fail:
-        ends = [end for end in ends if end[0] == "returned"]
-        if drawn.is_once and not ends:
-            right = Counter()
-    if strange := [end for end in ends if end[:2] != right_end[:2]]:
-        return f"ended {strange} instead of {right_end}"
-    if left - right or (right - left and not drawn.handler.may_lack):
-        return f"left {dict(left)} instead of {dict(right)}"
-    return ""
+def _read_outcomes(folder: str, variant: str) -> defaultdict[int, list[Outcome]]:
+    """Return the outcomes that the workers of one variant logged, by case number."""
+    outcomes = defaultdict(list)
+    for path in Path(folder).glob(f"{variant}-*.log"):
+        for event, case, value, *details in read_log(path):
+            if event != Event.INJECTED:
+                outcomes[case].append(Outcome(event, value, details))
+    return outcomes
 
 
-def _effects(database: Any) -> defaultdict[int, Counter[str]]:
-    """Return what each record left: documents with its number, and its number in lists of others."""
-    effects: defaultdict[int, Counter[str]] = defaultdict(Counter)
-    for name in database.list_collection_names():
-        if not name.startswith("saferetry"):
-            for document in database[name].find():
-                for record, effect in _parts(name, document):
-                    effects[record][effect] += 1
+def _read_effects(database: Database) -> defaultdict[int, Counter[str]]:
+    """Return how often each write was applied to a database, by case number."""
+    effects = defaultdict(Counter)
+    for collection in database.list_collection_names():
+        if collection.startswith("saferetry"):
+            continue
+        for document in database[collection].find():
+            for case, effect in _effects_in(collection, document):
+                effects[case][effect] += 1
     return effects
 
 
-def _parts(name: str, document: dict[str, Any]) -> Iterator[tuple[int, str]]:
-    identity = document.pop("_id")
-    if "records" in document:
-        records = document["records"]
-        for record in records:
-            yield record, f"in {name} {identity}"
-        if document["count"] != len(records):
-            yield (
-                records[0],
-                f"{name} {identity} counts {document['count']} instead of {len(records)}",
-            )
-    elif name.startswith("fs."):
-        yield document.get("files_id", identity), name
-    elif "record" in document:
-        for _ in range(document.pop("times", 1)):
-            yield document["record"], f"{name} {json.dumps(document, default=str, sort_keys=True)}"
+def _effects_in(collection: str, document: dict[str, Any]) -> Iterator[tuple[int, str]]:
+    """Yield the case number and a description of each write that shows in a document."""
+    document_id = document.pop("_id")
+    if "cases" in document:
+        # A shared counter, which lists the cases that incremented it.
+        cases = document["cases"]
+        count = document["count"]
+        for case in cases:
+            yield case, f"in {collection} {document_id}"
+        if count != len(cases):
+            yield cases[0], f"{collection} {document_id} counts {count} instead of {len(cases)}"
+    elif collection.startswith("fs."):
+        # The id of a GridFS file is its case number.
+        yield document.get("files_id", document_id), collection
+    elif "case" in document:
+        times = document.pop("times", 1)
+        content = json.dumps(document, default=str, sort_keys=True)
+        for _ in range(times):
+            yield document["case"], f"{collection} {content}"

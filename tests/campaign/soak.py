@@ -1,4 +1,7 @@
-"""`python -m tests.campaign.soak RECORDS`: many records through one client; exit 1 if anything grows with their number."""
+"""A leak test: many idempotent calls through one client, with occasional network errors.
+
+`python -m tests.campaign.soak CALLS` exits with status 1 if the use of any resource keeps growing.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,6 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
 
 from pymongo import common
 from pymongo.errors import AutoReconnect, DuplicateKeyError
@@ -21,36 +23,38 @@ from saferetry._demo.mongod import Mongod
 from saferetry.errors import RetryRefusedError
 
 _SAMPLES = 12
-_CUT = {
+_CLOSE_CONNECTION = {
     "failCommands": ["find", "insert", "update", "commitTransaction"],
     "closeConnection": True,
     "appName": "soak",
 }
-# How much more there may be in the last third than in the middle one. A session that has lost a reply is not used again.
-_ALLOWED = {
-    "MB": 8,
+# How far each metric may grow from the middle third of the run to the last third.
+_ALLOWED_GROWTH = {
+    "memory (MB)": 8,
     "objects": 700,
-    "of saferetry": 70,
+    "saferetry objects": 70,
     "threads": 2,
-    "files": 2,
-    "server's sessions": 8_200,
+    "file descriptors": 2,
+    "server sessions": 8_200,  # a session is discarded after a network error
 }
 
 
-def run(records: int) -> dict[str, list[int]]:
-    """Do the records, and return what there was at equal distances."""
-    samples: dict[str, list[int]] = {name: [] for name in _ALLOWED}
+def _run_and_sample(calls: int) -> list[dict[str, int]]:
+    """Make the calls, and return the resource usage at equal intervals."""
+    samples = []
     with Mongod() as mongod, mongod.direct() as admin:
         admin.admin.command(
-            "configureFailPoint", "failCommand", mode={"activationProbability": 0.0005}, data=_CUT
+            "configureFailPoint",
+            "failCommand",
+            mode={"activationProbability": 0.0005},
+            data=_CLOSE_CONNECTION,
         )
-        client: Any = MongoClient(mongod.uri, appName="soak", heartbeatFrequencyMS=500)
+        client = MongoClient(mongod.uri, appName="soak", heartbeatFrequencyMS=500)
         shop = client.shop
         shop.orders.create_index("order", unique=True)
+        app = App(f"soak {time.time_ns()}", client, database="shop")
 
-        @App(f"soak {time.time_ns()}", client, database="shop").once(
-            key="order", on_failure=lambda failure: "failed"
-        )
+        @app.once(key="order", on_failure=lambda failure: "failed")
         def handle(order: int) -> int:
             shop.orders.insert_one({"order": order})
             if order % 100 == 5:
@@ -60,69 +64,73 @@ def run(records: int) -> dict[str, list[int]]:
                 raise ValueError(order)
             return order
 
-        def work(order: int) -> None:
-            for _ in range(2 if order % 100 == 3 else 1):
-                handle(order)
-            if order % 10:
-                return
-            with contextlib.suppress(AutoReconnect, RetryRefusedError):  # remembered for a minute
-                shop.counts.update_many({"_id": order % 64}, {"$inc": {"count": 1}})
+        def process_order(order: int) -> None:
+            handle(order)
+            if order % 100 == 3:
+                handle(order)  # a duplicate delivery
+            if order % 10 == 0:
+                # The client remembers a multi-document write with an unknown outcome for a minute.
+                with contextlib.suppress(AutoReconnect, RetryRefusedError):
+                    shop.counts.update_many({"_id": order % 64}, {"$inc": {"count": 1}})
 
         with ThreadPoolExecutor(8) as pool:
-            for part in range(_SAMPLES):
-                list(
-                    pool.map(
-                        work, range(records * part // _SAMPLES, records * (part + 1) // _SAMPLES)
-                    )
-                )
-                found = (*_state(), admin.config.transactions.estimated_document_count())
-                print(
-                    records * (part + 1) // _SAMPLES,
-                    *map("{}: {}".format, _ALLOWED, found),
-                    sep=", ",
-                    flush=True,
-                )
-                for values, value in zip(samples.values(), found, strict=True):
-                    values.append(value)
+            for index in range(_SAMPLES):
+                start = calls * index // _SAMPLES
+                stop = calls * (index + 1) // _SAMPLES
+                list(pool.map(process_order, range(start, stop)))
+                sample = _measure_process()
+                sample["server sessions"] = admin.config.transactions.estimated_document_count()
+                samples.append(sample)
+                metrics = ", ".join(f"{name}: {value}" for name, value in sample.items())
+                print(f"{stop} calls, {metrics}", flush=True)
         client.close()
     return samples
 
 
-def _state() -> tuple[int, ...]:
+def _measure_process() -> dict[str, int]:
     gc.collect()
-    memory = (
-        int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") // 10**6
-    )
+    resident_pages = int(Path("/proc/self/statm").read_text().split()[1])
     objects = gc.get_objects()
-    ours = [each for each in objects if str(type(each).__module__).startswith("saferetry")]
-    ours += [module for name, module in sys.modules.items() if name.startswith("saferetry")]
-    held = [
+    return {
+        "memory (MB)": resident_pages * os.sysconf("SC_PAGE_SIZE") // 10**6,
+        "objects": len(objects),
+        "saferetry objects": _count_saferetry_objects(objects),
+        "threads": threading.active_count(),
+        "file descriptors": len(list(Path("/proc/self/fd").iterdir())),
+    }
+
+
+def _count_saferetry_objects(objects: list[object]) -> int:
+    """Count saferetry's instances and modules, plus the items in the containers that they hold."""
+    owners = [obj for obj in objects if str(type(obj).__module__).startswith("saferetry")]
+    owners += [module for name, module in sys.modules.items() if name.startswith("saferetry")]
+    containers = [
         value
-        for each in ours
-        for value in getattr(each, "__dict__", {}).values()
+        for owner in owners
+        for value in getattr(owner, "__dict__", {}).values()
         if isinstance(value, dict | list | set)
     ]
-    files = len(list(Path("/proc/self/fd").iterdir()))
-    return memory, len(objects), len(ours) + sum(map(len, held)), threading.active_count(), files
+    return len(owners) + sum(map(len, containers))
 
 
-def soak(records: int) -> list[str]:
-    """Do the records, and return what has grown since the middle third of the time."""
-    began, third, samples = time.monotonic(), _SAMPLES // 3, run(records)
-    grown = [
-        name
-        for name, each in samples.items()
-        if min(each[-third:]) - min(each[third:-third]) > _ALLOWED[name]
-    ]
-    print(
-        f"{records / (time.monotonic() - began):.0f} records a second; grown: {', '.join(grown) or 'nothing'}"
-    )
-    return grown
+def soak(calls: int) -> list[str]:
+    """Run the leak test, and return the names of the metrics that grew more than is allowed."""
+    started = time.monotonic()
+    samples = _run_and_sample(calls)
+    third = _SAMPLES // 3
+    leaks = []
+    for name, allowed in _ALLOWED_GROWTH.items():
+        middle = min(sample[name] for sample in samples[third:-third])
+        last = min(sample[name] for sample in samples[-third:])
+        if last - middle > allowed:
+            leaks.append(name)
+    rate = calls / (time.monotonic() - started)
+    print(f"{rate:.0f} calls per second; leaks: {', '.join(leaks) or 'none'}")
+    return leaks
 
 
 if __name__ == "__main__":
     logging.disable()
-    common.MIN_HEARTBEAT_INTERVAL = (
-        0.02  # a lost server is looked at again at once, as in the driver's own suite
-    )
+    # Rediscover the server quickly after a network error, as PyMongo's own tests do.
+    common.MIN_HEARTBEAT_INTERVAL = 0.02
     sys.exit(1 if soak(int(sys.argv[1])) else 0)

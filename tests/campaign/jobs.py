@@ -1,0 +1,86 @@
+"""What the campaign and its worker processes exchange: a job, and a log of outcomes."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+from typing import Any
+
+
+class Variant(StrEnum):
+    """How a worker runs its cases. Each variant writes to the database of the same name."""
+
+    SAFERETRY = "saferetry"  # saferetry under faults
+    CONTROL = "control"  # PyMongo with a retry loop under faults: shows that they do harm
+    REFERENCE = "reference"  # PyMongo without faults: defines what is correct
+
+
+class Event(StrEnum):
+    """The first item of a line in a worker's log. The case number and details follow it."""
+
+    INJECTED = "injected"  # details: command number, fault
+    REDELIVERED = "redelivered"  # details: error name
+    RETURNED = "returned"  # details: result
+    RAISED = "raised"  # details: error name, repr, notes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Job:
+    """The configuration of a worker process, passed as JSON on its command line.
+
+    Attributes:
+        seed: See `plans.draw_plan`.
+        focus: See `plans.draw_plan`.
+        variant: The value of a `Variant`.
+        uri: The replica set under test.
+        other_cluster_uri: An unrelated deployment.
+        folder: Holds the logs and the fault requests for the proxy.
+        start: The number of the first case.
+        stop: The number after that of the last case.
+        worker: An index into `plans.WORKERS`.
+        restarts: How often this worker has been restarted.
+    """
+
+    seed: int
+    focus: str
+    variant: str
+    uri: str
+    other_cluster_uri: str
+    folder: str
+    start: int
+    stop: int
+    worker: int = 0
+    restarts: int = 0
+
+    @property
+    def cases(self) -> range:
+        return range(self.start, self.stop)
+
+    @property
+    def log_path(self) -> Path:
+        """The worker's log, which it continues after a restart."""
+        return Path(self.folder) / f"{self.variant}-{self.worker}.log"
+
+    @property
+    def app_name(self) -> str:
+        """The `appName` that identifies this process in `$currentOp`."""
+        return f"{self.variant}-{self.worker}-{self.restarts}"
+
+
+class WorkerLog:
+    """A worker's log, open for appending. `history` holds the lines from before a restart."""
+
+    def __init__(self, path: Path) -> None:
+        self.history = read_log(path)
+        # Line-buffered, so that every line survives a SIGKILL.
+        self._file = path.open("a", buffering=1)
+
+    def write(self, event: Event, case: int, *details: object) -> None:
+        self._file.write(json.dumps([event, case, *details], default=str) + "\n")
+
+
+def read_log(path: Path) -> list[list[Any]]:
+    """Return the lines of a worker's log, each as `[event, case, *details]`."""
+    return [json.loads(line) for line in path.read_text().splitlines()]
