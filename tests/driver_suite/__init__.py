@@ -1,0 +1,1 @@
+"""PyMongo's own test suite, run with saferetry's clients: `make driver-suite`."""

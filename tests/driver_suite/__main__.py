@@ -1,4 +1,8 @@
-"""Run the driver's own tests with our clients: `python -m tests.driver_suite [--mode default] [test/test_bulk.py ...]`."""
+"""Run PyMongo's test suite with saferetry's clients.
+
+Exits with status 1 if no test passes, or if a test fails that passes with PyMongo's clients and is
+not listed in expected.toml.
+"""
 
 from __future__ import annotations
 
@@ -7,37 +11,39 @@ import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.driver_suite.comparison import MODES, PLAIN, compare, unpacked
+from tests.driver_suite.comparison import MODES, PLAIN, Comparison, compare, download_suite
 
 
 def main() -> int:
-    """Return 0 if tests have passed, and all that pass with the driver's clients but the expected."""
     modes = [mode for mode in MODES if mode != PLAIN]
     parser = argparse.ArgumentParser(prog="driver_suite", description=__doc__)
     parser.add_argument(
         "files",
         nargs="*",
         default=["test"],
-        help="of the suite; folders and test ids too; default: all",
+        help="files, folders or test ids in the suite, such as test/test_bulk.py (default: all)",
     )
-    parser.add_argument(
-        "--mode", action="append", choices=modes, help="default: all, at the same time"
-    )
+    parser.add_argument("--mode", action="append", choices=modes, help="default: all, in parallel")
     options = parser.parse_args()
-    unpacked()  # before several need it at the same time
-    good = True
+    selected_modes = options.mode or modes
+
+    download_suite()  # not thread-safe, so it must happen before the pool starts
+    status = 0
     with ThreadPoolExecutor() as pool:
-        modes = options.mode or modes
-        for mode, result in zip(
-            modes, pool.map(lambda mode: compare(mode, options.files), modes), strict=True
-        ):
-            print(f"{mode}: {result.passed} pass, {result.same} fail with the driver's clients too")
-            for reason, count in Counter(result.expected.values()).items():
-                print(f"  {count} fail as expected: {reason}")
-            for test, error in result.wrong.items():
-                print(f"  WRONG {test}\n{error}")
-            good &= result.passed > 0 and not result.wrong
-    return 0 if good else 1
+        comparisons = pool.map(lambda mode: compare(mode, options.files), selected_modes)
+        for mode, comparison in zip(selected_modes, comparisons, strict=True):
+            _print_comparison(mode, comparison)
+            if comparison.passed == 0 or comparison.regressions:
+                status = 1
+    return status
+
+
+def _print_comparison(mode: str, comparison: Comparison) -> None:
+    print(f"{mode}: {comparison.passed} pass, {comparison.shared_failures} also fail with PyMongo")
+    for reason, count in Counter(comparison.expected_failures.values()).items():
+        print(f"  {count} fail as expected: {reason}")
+    for test, error in comparison.regressions.items():
+        print(f"  REGRESSION {test}\n{error}")
 
 
 if __name__ == "__main__":

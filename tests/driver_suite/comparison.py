@@ -1,4 +1,4 @@
-"""The driver's own tests, run with its clients and with ours, and what differs."""
+"""Finds the tests in PyMongo's suite that pass with its clients but fail with saferetry's."""
 
 from __future__ import annotations
 
@@ -17,179 +17,172 @@ import pymongo
 import pytest
 
 from saferetry._demo.mongod import Mongod
-from tests.driver_suite.plugin import OUTCOMES, SWAP
+from tests.driver_suite.plugin import OUTCOMES_VARIABLE, SWAP_VARIABLE
 
 REPOSITORY = Path(__file__).parents[2]
-FOLDER = REPOSITORY / ".out" / "driver-suite"  # the suite, and what pytest says
+FOLDER = REPOSITORY / ".out" / "driver-suite"  # holds the downloaded suite and pytest's logs
 EXPECTED = Path(__file__).with_name("expected.toml")
-PLUGIN = Path(__file__).with_name(
-    "plugin.py"
-)  # found by its own name: other suites too are called `tests`
-PLAIN = "plain"
+# Loaded as a top-level module, because another project's suite may also be a package named `tests`.
+PLUGIN = Path(__file__).with_name("plugin.py")
+
+PLAIN = "plain"  # the mode that uses PyMongo's own clients
+# The environment variables that each mode sets.
 MODES: Mapping[str, Mapping[str, str]] = {
     PLAIN: {},
-    "no-retry": {SWAP: "1", "SAFERETRY_RETRY_MS": "0"},
-    "default": {SWAP: "1"},
+    "no-retry": {SWAP_VARIABLE: "1", "SAFERETRY_RETRY_MS": "0"},
+    "default": {SWAP_VARIABLE: "1"},
 }
-_LONGEST_TEST = 150  # seconds
-_MORE_CACHE = (
-    "--wiredTigerEngineConfigString",
-    "cache_size=1G",
-)  # some tests write more than the lab's servers hold
+_TEST_TIMEOUT = 150  # seconds
+# Some tests write more than fits into the default cache of a test server.
+_LARGER_CACHE = ("--wiredTigerEngineConfigString", "cache_size=1G")
 
-Outcomes = dict[
-    str, str
-]  # by test id: the error, or nothing if it passed; what was skipped is not there
+# The error of each test by test id, or an empty string if it passed. Skipped tests are absent.
+Outcomes = dict[str, str]
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """What became of the suite's tests with our clients.
+    """The result of running PyMongo's tests with saferetry's clients.
 
     Attributes:
-        passed: how many passed.
-        expected: why those that failed as they are listed to are right to, by test id.
-        same: how many others failed, and do not pass with the driver's clients either.
-        wrong: the errors of those that do, by test id.
+        passed: How many tests passed.
+        expected_failures: The reason for each failure that `expected.toml` lists, by test id.
+        shared_failures: How many other tests failed, but fail with PyMongo's clients too.
+        regressions: The error of each test that fails only with saferetry's clients, by test id.
     """
 
     passed: int
-    expected: Mapping[str, str]
-    same: int
-    wrong: Mapping[str, str]
+    expected_failures: Mapping[str, str]
+    shared_failures: int
+    regressions: Mapping[str, str]
 
 
 def compare(mode: str, tests: Collection[str]) -> Comparison:
-    """Run tests (files, folders or ids) with our clients, and those that fail with the driver's.
+    """Run tests (files, folders or ids) in a mode, then rerun failures with PyMongo's clients.
 
     Raises:
-        RuntimeError: pytest could not run them.
+        RuntimeError: pytest could not run the tests.
     """
-    ours = _run(mode, tests, mode)
-    failed = _failed(ours)
+    outcomes = _run_pymongo_tests(mode, tests, log_name=mode)
+    failures = _failures(outcomes)
     expected = {
-        test: reason for test, error in failed.items() if (reason := _reason(mode, test, error))
+        test: reason
+        for test, error in failures.items()
+        if (reason := _expected_reason(mode, test, error))
     }
-    plain = _run(PLAIN, failed.keys() - expected.keys(), f"{mode}-plain")
-    different = plain.keys() - _failed(plain).keys()
-    wrong = _failed(
-        _run(mode, different, f"{mode}-again")
-    )  # tests that are in a hurry fail on a busy machine
-    return Comparison(len(ours) - len(failed), expected, len(plain) - len(different), wrong)
+    unexpected = failures.keys() - expected.keys()
+    baseline = _run_pymongo_tests(PLAIN, unexpected, log_name=f"{mode}-plain")
+    suspects = baseline.keys() - _failures(baseline).keys()
+    # Timing-sensitive tests can fail on a busy machine, so a regression must fail twice.
+    rerun = _run_pymongo_tests(mode, suspects, log_name=f"{mode}-rerun")
+    return Comparison(
+        passed=len(outcomes) - len(failures),
+        expected_failures=expected,
+        shared_failures=len(baseline) - len(suspects),
+        regressions=_failures(rerun),
+    )
 
 
-def _failed(outcomes: Outcomes) -> Outcomes:
+def _failures(outcomes: Outcomes) -> Outcomes:
     return {test: error for test, error in outcomes.items() if error}
 
 
-def _reason(mode: str, test: str, error: str) -> str:
-    """Return why a test need not pass, if it is listed for this mode and with this error."""
-    for entry in tomllib.loads(EXPECTED.read_text(encoding="utf-8"))["expected"]:
-        is_one = any(part in test for part in entry["tests"]) and any(
-            part in error for part in entry["errors"]
-        )
-        if is_one and mode in entry["modes"]:
-            return str(entry["reason"])
-    return ""
+def _expected_reason(mode: str, test: str, error: str) -> str | None:
+    """Return why a failure is acceptable, if `expected.toml` lists its mode, test and error."""
+    for expected in tomllib.loads(EXPECTED.read_text(encoding="utf-8"))["expected"]:
+        test_matches = any(substring in test for substring in expected["tests"])
+        error_matches = any(substring in error for substring in expected["errors"])
+        if test_matches and error_matches and mode in expected["modes"]:
+            return expected["reason"]
+    return None
 
 
-def _run(mode: str, tests: Collection[str], log_name: str) -> Outcomes:
+def _run_pymongo_tests(mode: str, tests: Collection[str], log_name: str) -> Outcomes:
     if not tests:
         return {}
-    suite = unpacked()
-    arguments = [
-        *(
-            "-m",
-            "default or default_async",
-            "-k",
-            "not secondary_read",
-        ),  # there is none: they wait 30 s for it
-        *(f"--timeout={_LONGEST_TEST}", "--timeout-method=signal", "-p", "no:hypothesispytest"),
-        # An older suite with a newer pytest-asyncio and cryptography: it takes warnings for errors.
-        *("-W", "ignore::pytest.PytestDeprecationWarning", "-W", "ignore:DSA is deprecated"),
-        *tests,
-    ]
-    return run_suite(suite, arguments, mode, suite / f"{log_name}.log")
+    suite = download_suite()
+    arguments = ["-m", "default or default_async"]
+    # There is no secondary, and these tests would wait 30 seconds for one.
+    arguments += ["-k", "not secondary_read"]
+    arguments += [f"--timeout={_TEST_TIMEOUT}", "--timeout-method=signal"]
+    arguments += ["-p", "no:hypothesispytest"]
+    # The suite treats warnings as errors, and older versions of it get some from newer versions of
+    # pytest-asyncio and cryptography.
+    arguments += ["-W", "ignore::pytest.PytestDeprecationWarning", "-W", "ignore:DSA is deprecated"]
+    return run_suite(suite, [*arguments, *tests], mode, suite / f"{log_name}.log")
 
 
 def run_suite(suite: Path, arguments: Collection[str], mode: str, log: Path) -> Outcomes:
-    """Run somebody else's tests on a server of their own.
+    """Run another project's tests against a new server, and write pytest's output to `log`.
 
     Raises:
-        RuntimeError: pytest could not run them.
+        RuntimeError: pytest could not run the tests.
     """
     with (
         TemporaryDirectory(prefix="driver-suite-") as folder,
-        Mongod(extra_args=_MORE_CACHE) as mongod,
+        Mongod(extra_args=_LARGER_CACHE) as mongod,
     ):
-        outcomes = Path(folder) / "outcomes"
-        environment = {
-            name: value
-            for name, value in os.environ.items()
-            if not name.startswith(("SAFERETRY_", "PYTEST_"))
-        }
-        environment |= {
-            "DB_IP": "127.0.0.1",
-            "DB_PORT": str(mongod.port),
-            OUTCOMES: str(outcomes),
-            **MODES[mode],
-        }
-        environment["MONGODB_DSN"] = f"mongodb://127.0.0.1:{mongod.port}/test"
-        environment["PYTHONPATH"] = f"{PLUGIN.parent}:{os.environ.get('PYTHONPATH', '')}"
-        command = [
-            *(
-                sys.executable,
-                "-m",
-                "pytest",
-                "--override-ini=addopts=",
-                "-v",
-                "--tb=short",
-                f"--basetemp={folder}/tmp",
-            ),
-            *("-p", "no:cacheprovider", "-p", "no:xdist", "-p", PLUGIN.stem, *arguments),
-        ]
-        outcomes.touch()
+        outcomes_file = Path(folder) / "outcomes"
+        outcomes_file.touch()
+        environment = _environment(mode, mongod.port, outcomes_file)
+        command = [sys.executable, "-m", "pytest", "--override-ini=addopts="]
+        command += ["-v", "--tb=short", f"--basetemp={folder}/tmp"]
+        command += ["-p", "no:cacheprovider", "-p", "no:xdist", "-p", PLUGIN.stem]
+        command += arguments
         with log.open("w") as output:
-            ended = subprocess.run(
+            process = subprocess.run(
                 command, cwd=suite, env=environment, stdout=output, stderr=output, check=False
             )
-        if ended.returncode not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
-            raise RuntimeError(f"pytest ended with {ended.returncode}: see {log}")
-        found: Outcomes = {}
-        for line in outcomes.read_text(encoding="utf-8").splitlines():
-            test, error = json.loads(line)
-            found[test] = (
-                found.get(test) or error
-            )  # a test has several: its subtests, its tear-down
-        return found
+        if process.returncode not in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED):
+            raise RuntimeError(f"pytest exited with status {process.returncode}: see {log}")
+        return _read_outcomes(outcomes_file)
 
 
-def unpacked() -> Path:
-    """Return where the suite of the installed driver is, downloaded with pip the first time. Not thread-safe."""
+def _environment(mode: str, port: int, outcomes_file: Path) -> dict[str, str]:
+    inherited = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(("SAFERETRY_", "PYTEST_"))
+    }
+    return {
+        **inherited,
+        **MODES[mode],
+        "DB_IP": "127.0.0.1",
+        "DB_PORT": str(port),
+        "MONGODB_DSN": f"mongodb://127.0.0.1:{port}/test",
+        "PYTHONPATH": f"{PLUGIN.parent}:{os.environ.get('PYTHONPATH', '')}",
+        OUTCOMES_VARIABLE: str(outcomes_file),
+    }
+
+
+def _read_outcomes(path: Path) -> Outcomes:
+    outcomes: Outcomes = {}
+    for line in path.read_text(encoding="utf-8").splitlines():
+        test, error = json.loads(line)
+        # Subtests and teardown report separately. Keep the first error.
+        outcomes[test] = outcomes.get(test) or error
+    return outcomes
+
+
+def download_suite() -> Path:
+    """Return the folder with the installed PyMongo's tests, downloading it with pip if necessary.
+
+    Not thread-safe.
+    """
     suite = FOLDER / f"pymongo-{pymongo.version}"
-    if not suite.exists():
-        FOLDER.mkdir(parents=True, exist_ok=True)
-        with TemporaryDirectory(dir=FOLDER) as name:
-            folder = Path(name)
-            command = [
-                sys.executable,
-                "-m",
-                "pip",
-                "download",
-                "--quiet",
-                "--no-deps",
-                "--no-binary",
-                "pymongo",
-            ]
-            subprocess.run([*command, "--dest", name, f"pymongo=={pymongo.version}"], check=True)
-            with tarfile.open(next(folder.glob("*.tar.gz"))) as archive:
-                archive.extractall(folder, filter="data")
-            source = next(folder.glob("pymongo-*/"))
-            for shadow in (
-                "pymongo",
-                "bson",
-                "gridfs",
-            ):  # they would stand in front of the installed ones
-                (source / shadow).rename(folder / shadow)
-            source.rename(suite)
+    if suite.exists():
+        return suite
+    FOLDER.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(dir=FOLDER) as name:
+        folder = Path(name)
+        command = [sys.executable, "-m", "pip", "download", "--quiet", "--no-deps"]
+        command += ["--no-binary", "pymongo", "--dest", name, f"pymongo=={pymongo.version}"]
+        subprocess.run(command, check=True)
+        with tarfile.open(next(folder.glob("*.tar.gz"))) as archive:
+            archive.extractall(folder, filter="data")
+        source = next(folder.glob("pymongo-*/"))
+        # Move the packages away, or they would shadow the installed ones.
+        for package in ("pymongo", "bson", "gridfs"):
+            (source / package).rename(folder / package)
+        source.rename(suite)
     return suite

@@ -1,4 +1,4 @@
-"""A pytest plugin for the driver's own tests: our clients in the place of its own if asked, and a line for each outcome."""
+"""A pytest plugin that logs outcomes and can replace PyMongo's clients with saferetry's."""
 
 from __future__ import annotations
 
@@ -13,35 +13,35 @@ import pymongo.mongo_client
 import pymongo.synchronous.mongo_client
 import pytest
 
-OUTCOMES = "DRIVER_SUITE_OUTCOMES"  # names the file that gets them
-SWAP = "DRIVER_SUITE_SWAP"  # is set where the tests use our clients
-_IMPORTED_FROM = (
+OUTCOMES_VARIABLE = "DRIVER_SUITE_OUTCOMES"  # the path of the file that outcomes are appended to
+SWAP_VARIABLE = "DRIVER_SUITE_SWAP"  # if set, the tests use saferetry's clients
+_EXPORTING_MODULES = (
     pymongo,
     pymongo.mongo_client,
     pymongo.synchronous.mongo_client,
     pymongo.asynchronous.mongo_client,
 )
-_DRIVERS_OWN = (pymongo.MongoClient, pymongo.AsyncMongoClient)
+_PYMONGO_CLIENTS = (pymongo.MongoClient, pymongo.AsyncMongoClient)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests() -> None:
     """Swap the clients before the suite's first module imports them."""
-    for client in _DRIVERS_OWN:
-        client.PORT = int(os.environ["DB_PORT"])  # some tests name no server
-    if SWAP in os.environ:
-        import saferetry  # noqa: PLC0415 - the driver is tested without it
+    for client in _PYMONGO_CLIENTS:
+        client.PORT = int(os.environ["DB_PORT"])  # some tests connect to the default address
+    if SWAP_VARIABLE in os.environ:
+        import saferetry  # noqa: PLC0415 - the baseline must run without this import
 
-        for module in _IMPORTED_FROM:
+        for module in _EXPORTING_MODULES:
             for name in {"MongoClient", "AsyncMongoClient"} & vars(module).keys():
                 setattr(module, name, getattr(saferetry, name))
 
 
 def pytest_collection_finish() -> None:
-    """Make sure that the tests have no client of the driver's.
+    """Check that the swap has reached every test module.
 
     Raises:
-        pytest.UsageError: a module has.
+        pytest.UsageError: A test module still refers to one of PyMongo's client classes.
     """
     modules = [
         module
@@ -51,16 +51,15 @@ def pytest_collection_finish() -> None:
     missed = [
         module.__name__
         for module in modules
-        if any(value in _DRIVERS_OWN for value in vars(module).values())
+        if any(value in _PYMONGO_CLIENTS for value in vars(module).values())
     ]
-    if missed and SWAP in os.environ:
-        raise pytest.UsageError(f"not swapped in {', '.join(missed)}")
+    if missed and SWAP_VARIABLE in os.environ:
+        raise pytest.UsageError(f"PyMongo's clients were not replaced in {', '.join(missed)}")
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    """Write down each test and subtest that passed or failed, at once: a run may be cut short."""
+    """Log the outcome of each test and subtest immediately, in case the run is interrupted."""
     if report.failed or (report.passed and report.when == "call"):
-        with Path(os.environ[OUTCOMES]).open("a", encoding="utf-8") as file:
-            file.write(
-                json.dumps([report.nodeid, report.longreprtext if report.failed else ""]) + "\n"
-            )
+        error = report.longreprtext if report.failed else ""
+        with Path(os.environ[OUTCOMES_VARIABLE]).open("a", encoding="utf-8") as file:
+            file.write(json.dumps([report.nodeid, error]) + "\n")
