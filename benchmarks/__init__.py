@@ -1,1 +1,1 @@
-"""Speed as ratios to plain PyMongo: `make bench`."""
+"""Benchmarks of saferetry relative to plain PyMongo: `make bench`."""

@@ -1,7 +1,8 @@
-"""What saferetry costs, as ratios to plain PyMongo: ``python -m benchmarks.client [--nodes 3] [--rounds 30]``.
+"""Measure the throughput and client CPU time of saferetry relative to plain PyMongo.
 
-Each way has a process of its own, as in a user's program: Python makes code slower that sees objects of several kinds. They
-take turns, so that a machine that gets slower slows all of them; the median of the rounds counts.
+Each variant runs in its own process, as it would in an application, because CPython runs code more
+slowly when it sees several types. The variants alternate, so that a change in machine load affects
+all of them. The result is the median over the rounds.
 """
 
 from __future__ import annotations
@@ -9,13 +10,14 @@ from __future__ import annotations
 import argparse
 import statistics
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
+from dataclasses import dataclass
 from itertools import count
 from multiprocessing import get_context
-from typing import Any
 
 import pymongo
+from pymongo.client_session import ClientSession
 from pymongo.read_concern import ReadConcern
 from pymongo.write_concern import WriteConcern
 
@@ -23,39 +25,60 @@ from saferetry import App, MongoClient
 from saferetry._demo.mongod import Mongod
 from tests.support.replica_set import ReplicaSet
 
-CALLS = 100
-Way = Callable[[int], object]
-_here: dict[str, Any] = {}  # the way of this process, and its numbers
+CALLS_PER_ROUND = 100
+WARM_UP_ROUNDS = 2
+
+Workload = Callable[[int], object]  # called with a unique order number
 
 
-def two_writes(client: Any, number: int, session: Any = None) -> None:
-    """Do what is measured."""
+@dataclass(frozen=True)
+class Timing:
+    """The duration of one round, in seconds."""
+
+    wall: float
+    cpu: float
+
+
+class ProcessState:
+    """What the process of one variant keeps between rounds."""
+
+    workload: Workload
+    numbers: Iterator[int]
+
+
+_state = ProcessState()
+
+
+def two_writes(
+    client: pymongo.MongoClient, number: int, session: ClientSession | None = None
+) -> None:
+    """Insert one document and update another: the work that every variant does."""
     client.bench.lines.insert_one({"order": number, "text": "x" * 500}, session=session)
     client.bench.stock.update_one({"_id": 1}, {"$inc": {"left": -1}}, session=session)
 
 
-def bare(client: Any) -> Way:
-    """Use a client alone."""
+def client_only(client: pymongo.MongoClient) -> Workload:
+    """Write without a transaction."""
     return lambda number: two_writes(client, number)
 
 
-def inbox_by_hand(client: Any) -> Way:
-    """Do what users write without saferetry: a transaction with an entry for each message."""
+def manual_inbox(client: pymongo.MongoClient) -> Workload:
+    """Write in a transaction with an inbox document per message, as one would without saferetry."""
     client.bench.inbox.create_index("at", expireAfterSeconds=86_400)
 
     def call(number: int) -> None:
-        def work(session: Any) -> None:
+        def callback(session: ClientSession) -> None:
             client.bench.inbox.insert_one({"_id": number, "at": time.time()}, session=session)
             two_writes(client, number, session)
 
         with client.start_session() as session:
-            session.with_transaction(work, ReadConcern("local"), WriteConcern("majority"))
+            session.with_transaction(callback, ReadConcern("local"), WriteConcern("majority"))
 
     return call
 
 
-def once(client: Any) -> Way:
-    """Decorate the function."""
+def idempotent_handler(client: MongoClient) -> Workload:
+    """Write in a handler that is decorated with `@app.once`."""
 
     @App("bench", client, database="bench").once(key="number")
     def call(number: int) -> None:
@@ -64,64 +87,74 @@ def once(client: Any) -> Way:
     return call
 
 
-WAYS: dict[str, tuple[Any, Callable[[Any], Way]]] = {
-    "plain PyMongo": (pymongo.MongoClient, bare),
-    "plain PyMongo again": (pymongo.MongoClient, bare),
-    "import swapped": (MongoClient, bare),
-    "with_transaction and an inbox": (pymongo.MongoClient, inbox_by_hand),
-    "@app.once": (MongoClient, once),
+BASELINE = "plain PyMongo"
+# The client class and the workload factory of each variant.
+VARIANTS = {
+    BASELINE: (pymongo.MongoClient, client_only),
+    "plain PyMongo (noise check)": (pymongo.MongoClient, client_only),
+    "saferetry.MongoClient": (MongoClient, client_only),
+    "with_transaction and an inbox": (pymongo.MongoClient, manual_inbox),
+    "@app.once": (MongoClient, idempotent_handler),
 }
 
 
-def start(uri: str, name: str) -> None:
-    """Get one way ready in this process."""
-    kind, way = WAYS[name]
-    client = kind(uri, w="majority", socketTimeoutMS=10_000)
+def initialize_process(uri: str, variant: str) -> None:
+    client_class, create_workload = VARIANTS[variant]
+    client = client_class(uri, w="majority", socketTimeoutMS=10_000)
     client.bench.stock.update_one({"_id": 1}, {"$inc": {"left": 1}}, upsert=True)
-    _here.update(call=way(client), numbers=count(time.time_ns()))
+    _state.workload = create_workload(client)
+    _state.numbers = count(time.time_ns())
 
 
-def one_round() -> tuple[float, float]:
-    """Return the seconds that some calls take, and those of this process's CPU."""
-    wall, cpu = time.perf_counter(), time.process_time()
-    for _ in range(CALLS):
-        _here["call"](next(_here["numbers"]))
-    return time.perf_counter() - wall, time.process_time() - cpu
+def run_round() -> Timing:
+    wall_start = time.perf_counter()
+    cpu_start = time.process_time()
+    for _ in range(CALLS_PER_ROUND):
+        _state.workload(next(_state.numbers))
+    return Timing(wall=time.perf_counter() - wall_start, cpu=time.process_time() - cpu_start)
 
 
-def measure(uri: str, rounds: int) -> None:
-    """Print throughput and client CPU of each way, as medians of the rounds' ratios."""
+def measure(uri: str, rounds: int) -> dict[str, list[Timing]]:
+    """Return the timing of each round, by variant."""
     pools = {
-        name: ProcessPoolExecutor(1, get_context("spawn"), start, (uri, name)) for name in WAYS
+        variant: ProcessPoolExecutor(1, get_context("spawn"), initialize_process, (uri, variant))
+        for variant in VARIANTS
     }
-    found: dict[str, list[tuple[float, float]]] = {name: [] for name in WAYS}
-    for turn in range(-2, rounds):  # the first two warm up
-        for name in WAYS if turn % 2 else reversed(WAYS):
-            took = pools[name].submit(one_round).result()
-            if turn >= 0:
-                found[name].append(took)
+    timings = {variant: [] for variant in VARIANTS}
+    for round_number in range(-WARM_UP_ROUNDS, rounds):
+        order = VARIANTS if round_number % 2 else reversed(VARIANTS)
+        for variant in order:
+            timing = pools[variant].submit(run_round).result()
+            if round_number >= 0:
+                timings[variant].append(timing)
     for pool in pools.values():
         pool.shutdown()
-    plain, *others = WAYS
-    print(
-        f"{'way':32}{'throughput':>12}{'client CPU':>12}   (of plain PyMongo, median and quartiles)"
-    )
-    for name in others:
-        pairs = list(zip(found[name], found[plain], strict=True))
-        speed = statistics.quantiles([theirs[0] / ours[0] for ours, theirs in pairs], n=4)
-        cpu_use = statistics.quantiles([ours[1] / theirs[1] for ours, theirs in pairs], n=4)
-        spread = f"({speed[0]:.2f} to {speed[2]:.2f}; {cpu_use[0]:.2f} to {cpu_use[2]:.2f})"
-        print(f"{name:32}{speed[1]:12.2f}{cpu_use[1]:12.2f}   {spread}")
+    return timings
+
+
+def print_ratios(timings: dict[str, list[Timing]]) -> None:
+    """Print the median and quartiles of each variant's per-round ratio to the baseline."""
+    legend = f"(relative to {BASELINE}; median and quartiles)"
+    print(f"{'variant':32}{'throughput':>12}{'client CPU':>12}   {legend}")
+    for variant, rounds in timings.items():
+        if variant == BASELINE:
+            continue
+        pairs = list(zip(rounds, timings[BASELINE], strict=True))
+        speed_ratios = [baseline.wall / timing.wall for timing, baseline in pairs]
+        cpu_ratios = [timing.cpu / baseline.cpu for timing, baseline in pairs]
+        speed_low, speed, speed_high = statistics.quantiles(speed_ratios, n=4)
+        cpu_low, cpu, cpu_high = statistics.quantiles(cpu_ratios, n=4)
+        spread = f"({speed_low:.2f} to {speed_high:.2f}; {cpu_low:.2f} to {cpu_high:.2f})"
+        print(f"{variant:32}{speed:12.2f}{cpu:12.2f}   {spread}")
 
 
 def main() -> None:
-    """Start a server and measure."""
-    parser = argparse.ArgumentParser(prog="bench", description=__doc__)
-    parser.add_argument("--nodes", type=int, default=1)
-    parser.add_argument("--rounds", type=int, default=20)
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.client", description=__doc__)
+    parser.add_argument("--nodes", type=int, default=1, help="replica set size")
+    parser.add_argument("--rounds", type=int, default=20, help="measurements per variant")
     options = parser.parse_args()
     with Mongod() if options.nodes == 1 else ReplicaSet(options.nodes, proxied=False) as server:
-        measure(server.uri, options.rounds)
+        print_ratios(measure(server.uri, options.rounds))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""How fast messages are done, as ratios to a plain loop around PyMongo that does them at least once.
+"""Measure Kafka consumer throughput relative to an at-least-once loop on plain PyMongo.
 
-`python -m benchmarks.kafka [--nodes 3] [--rounds 5]`: the ways take turns in one run, so that a machine that gets slower slows
-all of them; the median of the rounds counts.
+The variants alternate, so that a change in machine load affects all of them. The result is the
+median over the rounds.
 """
 
 from __future__ import annotations
@@ -11,14 +11,13 @@ import logging
 import statistics
 import threading
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 import pymongo
-from confluent_kafka import Consumer
+from confluent_kafka import Consumer, Message
 from pymongo import InsertOne, UpdateOne
+from pymongo.database import Database
 
 import saferetry
 from saferetry import App
@@ -29,125 +28,142 @@ from tests.support.broker import Broker
 from tests.support.replica_set import ReplicaSet
 
 PARTITIONS = 4
-Way = Callable[
-    [str, str, str, int], float
-]  # broker, MongoDB's URI, topic, messages: the seconds it took
 
 
-def sale(database: Any, message: Any) -> None:
-    """Do what an ordinary handler does."""
+def store_sale(database: Database, message: Message) -> None:
+    """Handle one message with an insert and an upsert."""
     database.lines.insert_one({"order": message.offset(), "text": message.value().decode()})
     database.stock.update_one(
         {"_id": message.offset() % 1_000}, {"$inc": {"left": -1}}, upsert=True
     )
 
 
-def sales(database: Any, messages: list[Any]) -> None:
-    """Do the same for many messages."""
-    database.lines.bulk_write(
-        [InsertOne({"order": each.offset(), "text": each.value().decode()}) for each in messages]
-    )
-    sold = [
-        UpdateOne({"_id": each.offset() % 1_000}, {"$inc": {"left": -1}}, upsert=True)
-        for each in messages
+def store_sales(database: Database, messages: list[Message]) -> None:
+    """Handle a batch of messages with one bulk insert and one bulk upsert."""
+    inserts = [
+        InsertOne({"order": message.offset(), "text": message.value().decode()})
+        for message in messages
     ]
-    database.stock.bulk_write(sold, ordered=False)
+    database.lines.bulk_write(inserts)
+    updates = [
+        UpdateOne({"_id": message.offset() % 1_000}, {"$inc": {"left": -1}}, upsert=True)
+        for message in messages
+    ]
+    database.stock.bulk_write(updates, ordered=False)
 
 
-def plain(kafka: str, uri: str, topic: str, count: int) -> float:
-    """Consume as people do without us."""
-    database = pymongo.MongoClient[Any](uri, w="majority").speed
+def consume_with_pymongo(broker: str, uri: str, topic: str, count: int) -> float:
+    """Consume `count` messages in a plain poll loop, and return the seconds since the first."""
+    database = pymongo.MongoClient(uri, w="majority").speed
     settings = {
-        "bootstrap.servers": kafka,
+        "bootstrap.servers": broker,
         "group.id": topic,
         "auto.offset.reset": "earliest",
         "enable.auto.commit": False,
     }
-    consumer, done, began = Consumer({**settings, **QUICK}), 0, 0.0
+    consumer = Consumer({**settings, **QUICK})
     consumer.subscribe([topic])
-    while done < count:
+    processed = 0
+    started = None
+    while processed < count:
         for message in consumer.consume(100, 0.1):
-            began = began or time.perf_counter()
-            sale(database, message)
-            done += 1
-        if done:
+            if started is None:
+                started = time.perf_counter()
+            store_sale(database, message)
+            processed += 1
+        if processed:
             consumer.commit()
-    took = time.perf_counter() - began
+    elapsed = time.perf_counter() - started
     consumer.close()
-    return took
+    return elapsed
 
 
-def ours(
-    kafka: str, uri: str, topic: str, count: int, *, workers: int = 1, **options: Any
+def consume_with_app(
+    broker: str, uri: str, topic: str, count: int, *, workers: int = 1, **options: Any
 ) -> float:
-    """Consume with an app, until the last message is committed."""
-    client, began = saferetry.MongoClient[Any](uri, w="majority"), list[float]()
+    """Consume `count` messages with an `App`, passing `options` to `@app.topic`.
+
+    Returns:
+        The seconds from the first handler call until the last message is committed.
+    """
+    client = saferetry.MongoClient(uri, w="majority")
     app = App(topic, client, database="speed")
+    store = store_sales if options.get("batch") else store_sale
+    call_times = []
 
     @app.topic(topic, **options)
     def handle(received: Any) -> None:
-        began.append(time.perf_counter())
-        (sales if options.get("batch") else sale)(client.speed, received)
+        call_times.append(time.perf_counter())
+        store(client.speed, received)
 
-    run = threading.Thread(
-        target=app.run, args=({"bootstrap.servers": kafka, **QUICK},), kwargs={"workers": workers}
-    )
-    run.start()
-    with pymongo.MongoClient[Any](uri) as judge:
-        while (
-            sum(
-                each["next"]
-                for each in judge.speed.saferetry_progress.find(
-                    {"_id.app": topic, "next": {"$gt": 0}}
-                )
-            )
-            < count
-        ):
+    settings = {"bootstrap.servers": broker, **QUICK}
+    thread = threading.Thread(target=app.run, args=(settings,), kwargs={"workers": workers})
+    thread.start()
+    with pymongo.MongoClient(uri) as observer:
+        while committed_messages(observer.speed, app_name=topic) < count:
             time.sleep(0.02)
-    took = time.perf_counter() - began[0]
+    elapsed = time.perf_counter() - call_times[0]
     app.stop()
-    run.join()
+    thread.join()
     client.close()
-    return took
+    return elapsed
 
 
-WAYS: dict[str, tuple[int, Way]] = {  # how many messages a round has
-    "plain PyMongo, at least once": (2_000, plain),
-    "one at a time": (2_000, ours),
-    "one at a time, 4 workers": (2_000, partial(ours, workers=4)),
-    "together=100": (4_000, partial(ours, together=100)),
-    "together=100, 4 workers": (4_000, partial(ours, together=100, workers=4)),
-    "batch of 500": (40_000, partial(ours, batch=True)),
+def committed_messages(database: Database, app_name: str) -> int:
+    """Return the sum of the offsets that an app has stored for its partitions."""
+    partitions = database.saferetry_progress.find({"_id.app": app_name, "next": {"$gt": 0}})
+    return sum(partition["next"] for partition in partitions)
+
+
+BASELINE = "plain PyMongo, at least once"
+# The messages per round and the consumer of each variant.
+VARIANTS = {
+    BASELINE: (2_000, consume_with_pymongo),
+    "one at a time": (2_000, consume_with_app),
+    "one at a time, 4 workers": (2_000, partial(consume_with_app, workers=4)),
+    "together=100": (4_000, partial(consume_with_app, together=100)),
+    "together=100, 4 workers": (4_000, partial(consume_with_app, together=100, workers=4)),
+    "batch of 500": (40_000, partial(consume_with_app, batch=True)),
 }
+
+
+def create_filled_topic(broker: Broker, count: int) -> str:
+    """Create a topic with `count` messages spread over its partitions, and return its name."""
+    topic = random_name("speed")
+    broker.create_topic(topic, PARTITIONS)
+    for partition in range(PARTITIONS):
+        broker.produce_many(topic, [b"x" * 300] * (count // PARTITIONS), partition=partition)
+    return topic
+
+
+def measure(broker: Broker, uri: str, rounds: int) -> dict[str, list[float]]:
+    """Return the messages per second of each round, by variant."""
+    rates = {variant: [] for variant in VARIANTS}
+    for _ in range(rounds):
+        for variant, (count, consume) in VARIANTS.items():
+            topic = create_filled_topic(broker, count)
+            elapsed = consume(broker.address, uri, topic, count)
+            rates[variant].append(count / elapsed)
+    return rates
+
+
+def print_rates(rates: dict[str, list[float]]) -> None:
+    """Print each variant's median rate, and the median of its per-round ratio to the baseline."""
+    print(f"{'variant':30}{'messages/s':>12}{'ratio':>8}")
+    for variant, rounds in rates.items():
+        ratios = [rate / baseline for rate, baseline in zip(rounds, rates[BASELINE], strict=True)]
+        print(f"{variant:30}{statistics.median(rounds):12.0f}{statistics.median(ratios):8.2f}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.kafka", description=__doc__)
-    parser.add_argument("--nodes", type=int, choices=(1, 3), default=1)
-    parser.add_argument("--rounds", type=int, default=5)
-    given = parser.parse_args()
+    parser.add_argument("--nodes", type=int, choices=(1, 3), default=1, help="replica set size")
+    parser.add_argument("--rounds", type=int, default=5, help="measurements per variant")
+    options = parser.parse_args()
     logging.disable()
-    rates: dict[str, list[float]] = {way: [] for way in WAYS}
-    with ExitStack() as stack:
-        kafka = stack.enter_context(Broker())
-        uri = (
-            stack.enter_context(Mongod()).uri
-            if given.nodes == 1
-            else stack.enter_context(ReplicaSet()).uri
-        )
-        for _ in range(given.rounds):
-            for way, (count, consume) in WAYS.items():
-                topic = random_name("speed")
-                kafka.create_topic(topic, PARTITIONS)
-                for partition in range(PARTITIONS):
-                    kafka.produce_many(
-                        topic, [b"x" * 300] * (count // PARTITIONS), partition=partition
-                    )
-                rates[way].append(count / consume(kafka.address, uri, topic, count))
-    first, *_ = rates.values()
-    for way, found in rates.items():
-        ratios = [rate / base for rate, base in zip(found, first, strict=True)]
-        print(f"{way:30}{statistics.median(found):8.0f} a second {statistics.median(ratios):8.2f}")
+    with Broker() as broker, Mongod() if options.nodes == 1 else ReplicaSet() as server:
+        rates = measure(broker, server.uri, options.rounds)
+    print_rates(rates)
 
 
 if __name__ == "__main__":
