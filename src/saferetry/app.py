@@ -13,7 +13,7 @@ import wrapt
 from saferetry import events
 from saferetry._driver import half_of
 from saferetry._joining import join_records
-from saferetry._kafka.batch import Topic
+from saferetry._kafka.topic import Topic
 from saferetry._validation import extra, is_count, require
 from saferetry.calls import Call
 from saferetry.client import AsyncMongoClient, MongoClient
@@ -219,7 +219,7 @@ class App:
             SafeRetryError: it cannot go on; the message says where, and what to do.
         """
         with extra("kafka"):
-            from saferetry._kafka.consumer import Runner  # noqa: PLC0415 - the extra brings what it needs
+            from saferetry._kafka.runner import Runner  # noqa: PLC0415 - the extra brings what it needs
         require(
             isinstance(kafka, str | Mapping),
             f'app.run(kafka) takes "host:port" or a dict of settings, not {kafka!r}',

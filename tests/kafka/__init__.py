@@ -1,1 +1,1 @@
-"""What `@app.topic` and `app.run` promise, on a real broker and a real mongod."""
+"""Tests of `@app.topic` and `App.run` against a real broker and a real mongod."""

@@ -1,4 +1,4 @@
-"""A broker for all tests of a worker, and a shop for each test."""
+"""Fixtures: one broker for each pytest worker, and a topic and database for each test."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["short_heartbeats"]
 
 @pytest.fixture(scope="session")
 def kafka() -> Iterator[Broker]:
-    """A broker; KAFKA=host:port names another one."""
+    """The shared broker. Set KAFKA=host:port to use an existing one."""
     with Broker() as broker:
         yield broker
 
@@ -27,14 +27,15 @@ def kafka() -> Iterator[Broker]:
 def open_shop(
     kafka: Broker, mongod: Mongod, admin: RawClient, database_name: str
 ) -> Iterator[Callable[..., Shop]]:
-    """A function that makes a topic and its database: `open_shop(partitions=20)`."""
+    """A factory for a topic and its database: `open_shop(partitions=20)`."""
     shops: list[Shop] = []
 
     def open_one(broker: Any = kafka, partitions: int = 1) -> Shop:
-        shops.append(Shop(broker, mongod.uri, admin, database_name))
-        broker.create_topic(shops[-1].name, partitions)
-        broker.create_topic(shops[-1].dead)
-        return shops[-1]
+        shop = Shop(broker, mongod.uri, admin, database_name)
+        shops.append(shop)
+        broker.create_topic(shop.name, partitions)
+        broker.create_topic(shop.dead)
+        return shop
 
     yield open_one
     for shop in shops:
@@ -49,6 +50,6 @@ def shop(open_shop: Callable[..., Shop]) -> Shop:
 
 @pytest.fixture
 def own_kafka() -> Iterator[Broker]:
-    """A broker that a test may stop."""
+    """A dedicated broker, which the test may pause or stop."""
     with Broker() as broker:
         yield broker

@@ -1,6 +1,9 @@
-"""Consumers that are killed, stopped, ended and joined by others, on a network that loses replies, with a changing primary.
+"""A chaos test of exactly-once processing.
 
-`python -m tests.kafka.proof --messages 20000 --consumers 3 --partitions 4 --way together` prints what was left of it.
+Consumers are killed, suspended, restarted and added while the network loses MongoDB's replies and
+the primary steps down. For a long run that prints its outcome:
+
+    python -m tests.kafka.proof --messages 20000 --consumers 3 --partitions 4 --way together
 """
 
 from __future__ import annotations
@@ -31,14 +34,14 @@ from pymongo.errors import PyMongoError
 
 from saferetry._demo.mongod import Mongod
 from saferetry._demo.proxy import Proxy, Strike
-from tests.kafka.worker import WAYS, Job
+from tests.kafka.worker import MODES, Job
 from tests.support import random_name
 from tests.support.broker import Broker
 from tests.support.replica_set import ReplicaSet
 
-_POLL_INTERVAL = 6.0  # seconds that a consumer may stand still
-_PATIENCE = 30.0  # seconds without any effect
-_FAULTS = ("killed", "lost the primary", "stood still for long", "ended", "joined", "stood still")
+_POLL_INTERVAL = 6.0  # max.poll.interval.ms, in seconds
+_STALL_TIMEOUT = 30.0  # seconds to wait for the next write
+_FAULTS = ("killed", "stepdown", "suspended for long", "restarted", "joined", "suspended")
 _KAFKA = {
     "session.timeout.ms": 2_000,
     "heartbeat.interval.ms": 500,
@@ -48,100 +51,107 @@ _KAFKA = {
 
 @dataclass
 class Outcome:
-    """What was left.
+    """The result of a chaos run.
 
     Attributes:
-        doubles, missing, disordered: messages whose effects are there twice, not at all, or not in the order of offsets.
-        lost: those of the missing that count as done.
-        slowest_end: seconds that a consumer took at most to obey SIGTERM.
-        errors: the last words of consumers that ended by themselves.
+        duplicates: The number of writes that were applied more than once.
+        missing: The number of messages whose writes are absent.
+        lost: The number of missing messages that lie below the stored offset.
+        out_of_order: The number of writes that were not applied in offset order.
+        slowest_shutdown: The longest time that a consumer took to exit after SIGTERM, in seconds.
+        errors: The last line of output of each consumer that crashed.
     """
 
     messages: int
-    doubles: int = 0
+    duplicates: int = 0
     missing: int = 0
     lost: int = 0
-    disordered: int = 0
+    out_of_order: int = 0
     seconds: float = 0.0
-    slowest_end: float = 0.0
+    slowest_shutdown: float = 0.0
     errors: list[str] = field(default_factory=list)
     faults: Counter[str] = field(default_factory=Counter)
 
     @property
-    def is_right(self) -> bool:
-        """Whether each effect is there once and in order, and no consumer had to be started again or killed."""
+    def passed(self) -> bool:
+        """Whether all writes were applied once and in order, and no consumer crashed or hung."""
         return (
-            not (self.doubles or self.missing or self.disordered or self.errors)
-            and self.slowest_end < 10
+            not (self.duplicates or self.missing or self.out_of_order or self.errors)
+            and self.slowest_shutdown < 10
         )
 
     def __str__(self) -> str:
         faults = ", ".join(f"{count} {fault}" for fault, count in sorted(self.faults.items()))
-        wrong = f"{self.doubles} doubles, {self.missing} missing ({self.lost} lost), {self.disordered} out of order"
-        last = "".join(f"\n  ended by itself: {error}" for error in self.errors)
-        times = f"{self.messages} messages in {self.seconds:.0f} s, SIGTERM obeyed in {self.slowest_end:.1f} s"
-        return f"{times}: {wrong}; {faults}{last}"
+        crashes = "".join(f"\n  crashed: {error}" for error in self.errors)
+        return (
+            f"{self.messages} messages in {self.seconds:.0f} s, "
+            f"slowest shutdown {self.slowest_shutdown:.1f} s: "
+            f"{self.duplicates} duplicates, {self.missing} missing ({self.lost} lost), "
+            f"{self.out_of_order} out of order; {faults}{crashes}"
+        )
 
 
-class Proof:
-    """Servers, consumers, and what befalls them."""
+class ChaosRun:
+    """Starts the servers and consumers, injects faults, and verifies the writes."""
 
     def __init__(
-        self, way: str, *, consumers: int, partitions: int, nodes: int = 1, seed: int = 1
+        self, mode: str, *, consumers: int, partitions: int, nodes: int = 1, seed: int = 1
     ) -> None:
-        self._way, self._count, self._partitions, self._nodes = way, consumers, partitions, nodes
-        self._random, self._name = random.Random(seed), random_name("proof")
-        self._struck = 0.0
-        self._faults = iter(
-            _FAULTS
-        )  # each one once, so that a short run has them too; then at random
-        # Every run loses two replies to the first effect of each partition; these are the bytes to look for.
+        self._mode = mode
+        self._consumer_count = consumers
+        self._partitions = partitions
+        self._nodes = nodes
+        self._random = random.Random(seed)
+        self._name = random_name("proof")
+        self._last_loss_at = 0.0
+        # Each fault occurs once, so that a short run covers them all; later ones are random.
+        self._faults = iter(_FAULTS)
+        # Every run loses two replies to the first write of each partition.
+        # These byte strings identify the requests.
         self._to_lose = [
             bson.encode({"partition": each, "offset": 0})[4:-1] for each in range(partitions)
         ] * 2
         self._consumers: dict[subprocess.Popen[bytes], Path] = {}  # and their logs
 
     def run(self, messages: int, seconds: float) -> Outcome:
-        """Produce messages for so many seconds, under faults, and judge their effects.
+        """Produce messages while injecting faults, then verify the resulting writes.
 
         Args:
-            messages: how many in all.
-            seconds: the time over which they are spread.
+            messages: The total number of messages.
+            seconds: The period over which they are produced.
         """
         self.outcome = Outcome(messages)
-        began = time.monotonic()
+        started_at = time.monotonic()
         with ExitStack() as stack:
-            self._open(stack)
+            self._start_servers(stack)
             producer = threading.Thread(target=self._produce, args=(messages, seconds))
             producer.start()
-            for _ in range(self._count):
-                self._start()
+            for _ in range(self._consumer_count):
+                self._start_consumer()
             while producer.is_alive():
-                self._disturb()
+                self._inject_fault()
             producer.join()
-            self._wait(messages)
+            self._wait_until_processed(messages)
             for consumer in list(self._consumers):
-                self._end(consumer)
-            self.outcome.seconds = time.monotonic() - began
-            self._judge(messages)
+                self._stop_consumer(consumer)
+            self.outcome.seconds = time.monotonic() - started_at
+            self._verify(messages)
         return self.outcome
 
-    def _open(self, stack: ExitStack) -> None:
+    def _start_servers(self, stack: ExitStack) -> None:
         self._folder = Path(stack.enter_context(TemporaryDirectory(prefix="proof-")))
-        stack.callback(self._kill)
+        stack.callback(self._kill_consumers)
         self._kafka = stack.enter_context(Broker())
         self._kafka.create_topic(self._name, self._partitions)
         self._servers = stack.enter_context(ReplicaSet()) if self._nodes > 1 else None
         if self._servers:
-            proxies, self._uri = (
-                [self._servers.proxy_of(each) for each in self._servers.members],
-                self._servers.uri,
-            )
+            proxies = [self._servers.proxy_of(each) for each in self._servers.members]
+            self._uri = self._servers.uri
         else:
             proxies = [stack.enter_context(Proxy(stack.enter_context(Mongod()).port))]
             self._uri = proxies[0].uri()
         for proxy in proxies:
-            proxy.follow(self._strike)
+            proxy.follow(self._choose_network_fault)
         self._client = stack.enter_context(MongoClient[dict[str, Any]](self._uri, appName="judge"))
         for name in ("counters", "effects"):
             self._client[self._name].create_collection(name)
@@ -151,60 +161,63 @@ class Proof:
         for part in range(parts):
             numbers = range(messages * part // parts, messages * (part + 1) // parts)
             for partition in range(self._partitions):
-                mine = sum(number % self._partitions == partition for number in numbers)
-                self._kafka.produce_many(self._name, [b"order"] * mine, partition=partition)
+                count = sum(number % self._partitions == partition for number in numbers)
+                self._kafka.produce_many(self._name, [b"order"] * count, partition=partition)
             time.sleep(seconds / parts)
 
-    def _strike(self, name: str, frame: bytes) -> Strike | None:
-        """Lose a reply now and then, and often the next ones too: the driver's own second attempt would hide it."""
+    def _choose_network_fault(self, name: str, frame: bytes) -> Strike | None:
+        """Lose replies in occasional bursts, since PyMongo's own retry hides a single loss."""
         now = time.monotonic()
+        loss_rate = 0.5 if now - self._last_loss_at < 0.05 else 0.004
         if planned := next((fields for fields in self._to_lose if fields in frame), None):
             self._to_lose.remove(planned)
-        elif name == "replSetStepDown" or self._random.random() > (
-            0.5 if now - self._struck < 0.05 else 0.004
-        ):
+        elif name == "replSetStepDown" or self._random.random() > loss_rate:
             return None
-        self._struck = now
+        self._last_loss_at = now
         return Strike("close", on_hit=lambda: self.outcome.faults.update(["lost replies"]))
 
     # Consumers
 
-    def _start(self) -> None:
+    def _start_consumer(self) -> None:
         log = self._folder / f"{time.monotonic()}.log"
         assignment = log.with_suffix(".assignment")
         assignment.write_text("[]")
         kafka = {"bootstrap.servers": self._kafka.address, "log_level": 0, **_KAFKA}
-        job = Job(self._way, self._name, self._uri, kafka, str(assignment))
+        job = Job(self._mode, self._name, self._uri, kafka, str(assignment))
         with log.open("wb") as output:
             command = [sys.executable, "-m", "tests.kafka.worker", json.dumps(asdict(job))]
             self._consumers[subprocess.Popen(command, stdout=output, stderr=output)] = log
 
-    def _end(self, consumer: subprocess.Popen[bytes]) -> None:
-        """End a consumer as a deployment does."""
-        began = time.monotonic()
+    def _stop_consumer(self, consumer: subprocess.Popen[bytes]) -> None:
+        """Stop a consumer as a deployment does: SIGTERM, then SIGKILL after a grace period."""
+        started_at = time.monotonic()
         consumer.terminate()
         try:
             consumer.wait(30)
         except subprocess.TimeoutExpired:
             consumer.kill()
-        self.outcome.slowest_end = max(self.outcome.slowest_end, time.monotonic() - began)
+        self.outcome.slowest_shutdown = max(
+            self.outcome.slowest_shutdown, time.monotonic() - started_at
+        )
         log = self._consumers.pop(consumer)
-        if consumer.wait() not in (0, -signal.SIGTERM):  # by the signal: it was not yet at work
+        # A consumer dies of SIGTERM if it has not installed its signal handler yet.
+        if consumer.wait() not in (0, -signal.SIGTERM):
             self.outcome.errors.append(log.read_text().strip().rpartition("\n")[2])
 
-    def _settle(self) -> None:
-        """Wait until no rebalance is running or pending: Tansu never replaces a group leader that leaves during one.
+    def _wait_for_stable_group(self) -> None:
+        """Wait until no rebalance is running or pending.
 
-        The broker's state is not enough. It stays "stable" while a new consumer starts, and until a dead one's session expires.
-        On a broker named in KAFKA, faults strike during rebalances too.
+        The Tansu broker never replaces a group leader that leaves during a rebalance. The group
+        state alone is not enough: it stays "stable" while a new consumer starts, and until a dead
+        one's session expires. With a broker named in KAFKA, faults occur during rebalances too.
         """
         if os.environ.get("KAFKA"):
             return
         admin = AdminClient({"bootstrap.servers": self._kafka.address})
-        deadline = time.monotonic() + 2 * _PATIENCE
+        deadline = time.monotonic() + 2 * _STALL_TIMEOUT
         stable = 0
         while stable < 5:
-            self._replace_the_exited()
+            self._replace_exited_consumers()
             state = admin.describe_consumer_groups([self._name])[self._name].result().state
             assignments = [
                 json.loads(log.with_suffix(".assignment").read_text())
@@ -212,51 +225,50 @@ class Proof:
             ]
             is_complete = sorted(itertools.chain(*assignments)) == list(range(self._partitions))
             is_balanced = max(map(len, assignments)) - min(map(len, assignments)) <= 1
-            stable = (
-                stable + 1
-                if state is ConsumerGroupState.STABLE and is_complete and is_balanced
-                else 0
-            )
+            if state is ConsumerGroupState.STABLE and is_complete and is_balanced:
+                stable += 1
+            else:
+                stable = 0
             assert time.monotonic() < deadline, (
                 f"the group does not form: {state}, {assignments}; {self.outcome}"
             )
             time.sleep(0.1)
 
-    def _replace_the_exited(self) -> None:
+    def _replace_exited_consumers(self) -> None:
         for consumer in [each for each in self._consumers if each.poll() is not None]:
-            self._end(consumer)
-            self._start()
+            self._stop_consumer(consumer)
+            self._start_consumer()
 
-    def _kill(self) -> None:
+    def _kill_consumers(self) -> None:
         for consumer in self._consumers:
             consumer.kill()
 
-    def _disturb(self) -> None:
-        """Let one thing happen."""
-        self._replace_the_exited()
+    def _inject_fault(self) -> None:
+        """Inject the next fault."""
+        self._replace_exited_consumers()
         fault = next(self._faults, None) or self._random.choice(_FAULTS)
-        if fault != "lost the primary":
-            self._settle()
+        if fault != "stepdown":
+            self._wait_for_stable_group()
         victim = self._random.choice(list(self._consumers))
         match fault:
             case "killed":
                 del self._consumers[victim]
                 victim.kill()
                 victim.wait()
-                self._start()
-            case "ended":
-                self._end(victim)
-                self._start()
-            case "joined" if len(self._consumers) == self._count:
-                self._start()
+                self._start_consumer()
+            case "restarted":
+                self._stop_consumer(victim)
+                self._start_consumer()
+            case "joined" if len(self._consumers) == self._consumer_count:
+                self._start_consumer()
             case "joined":
                 fault = "left"
-                self._end(victim)
-            case "lost the primary":
+                self._stop_consumer(victim)
+            case "stepdown":
                 self._step_down()
             case _:
                 victim.send_signal(signal.SIGSTOP)
-                time.sleep(1.0 if fault == "stood still" else _POLL_INTERVAL + 1)
+                time.sleep(1.0 if fault == "suspended" else _POLL_INTERVAL + 1)
                 victim.send_signal(signal.SIGCONT)
         self.outcome.faults[fault] += 1
         time.sleep(self._random.uniform(0.5, 2.5))
@@ -268,59 +280,64 @@ class Proof:
             with contextlib.suppress(PyMongoError):
                 self._client.admin.command("replSetStepDown", 1, force=True)
 
-    # What is left
+    # Verification
 
-    def _wait(self, messages: int) -> None:
-        """Wait until all is done, or nothing has been for long."""
-        done, since = 0, time.monotonic()
-        while done < messages and time.monotonic() - since < _PATIENCE:
+    def _wait_until_processed(self, messages: int) -> None:
+        """Wait until all messages have been processed, or processing has stalled."""
+        done = 0
+        since = time.monotonic()
+        while done < messages and time.monotonic() - since < _STALL_TIMEOUT:
             time.sleep(0.2)
             with contextlib.suppress(PyMongoError):
                 if (found := self._client[self._name].effects.count_documents({})) > done:
-                    done, since = found, time.monotonic()
-        time.sleep(1)  # for what may come twice
+                    done = found
+                    since = time.monotonic()
+        time.sleep(1)  # let late duplicates arrive
 
-    def _judge(self, messages: int) -> None:
+    def _verify(self, messages: int) -> None:
         found = Counter[tuple[int, int]]()
         for effect in self._client[self._name].effects.find():
             found[effect["partition"], effect["offset"]] += 1
-            self.outcome.disordered += effect["offset"] != effect["number"]
-        self.outcome.doubles = found.total() - len(found)
+            self.outcome.out_of_order += effect["offset"] != effect["number"]
+        self.outcome.duplicates = found.total() - len(found)
         self.outcome.missing = messages - len(found)
-        for place in self._client[self._name].saferetry_progress.find(
-            {"_id.partition": {"$exists": True}}
-        ):
-            partition, next_ = place["_id"]["partition"], place.get("next", 0)
-            self.outcome.lost += next_ - sum(
-                at == partition and offset < next_ for at, offset in found
-            )
+        offsets = self._client[self._name].saferetry_progress
+        for document in offsets.find({"_id.partition": {"$exists": True}}):
+            partition = document["_id"]["partition"]
+            next_offset = document.get("next", 0)
+            applied = sum(number == partition and offset < next_offset for number, offset in found)
+            self.outcome.lost += next_offset - applied
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.kafka.proof", description=__doc__)
     parser.add_argument("--messages", type=int, default=20_000)
-    parser.add_argument("--seconds", type=float, default=60, help="in which they are produced")
+    parser.add_argument("--seconds", type=float, default=60, help="how long to produce messages")
     parser.add_argument("--consumers", type=int, default=3)
     parser.add_argument("--partitions", type=int, default=4)
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=1)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument(
-        "--way", choices=WAYS, action="append", help="all by default; plain is the control"
+        "--way",
+        dest="modes",
+        choices=MODES,
+        action="append",
+        help="all by default; plain is the control",
     )
-    given = parser.parse_args()
-    is_right = True
-    for way in given.way or WAYS:
-        proof = Proof(
-            way,
-            consumers=given.consumers,
-            partitions=given.partitions,
-            nodes=given.nodes,
-            seed=given.seed,
+    args = parser.parse_args()
+    passed = True
+    for mode in args.modes or MODES:
+        chaos = ChaosRun(
+            mode,
+            consumers=args.consumers,
+            partitions=args.partitions,
+            nodes=args.nodes,
+            seed=args.seed,
         )
-        outcome = proof.run(given.messages, given.seconds)
-        print(f"{way}: {outcome}", flush=True)
-        is_right = is_right and (outcome.is_right or way == "plain")
-    return 0 if is_right else 1
+        outcome = chaos.run(args.messages, args.seconds)
+        print(f"{mode}: {outcome}", flush=True)
+        passed = passed and (outcome.passed or mode == "plain")
+    return 0 if passed else 1
 
 
 if __name__ == "__main__":

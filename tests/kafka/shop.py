@@ -1,4 +1,4 @@
-"""A topic of a test's own, the apps that consume it, and the effects that they leave."""
+"""A sample service for tests: a topic, the apps that consume it, and their database."""
 
 from __future__ import annotations
 
@@ -17,32 +17,35 @@ from tests.conftest import RawClient
 from tests.support import eventually, random_name
 from tests.support.broker import Broker
 
+# With these settings, a consumer joins its group within a second.
 QUICK = {
     "session.timeout.ms": 2_000,
     "heartbeat.interval.ms": 500,
     "log_level": 0,
-}  # joins in a second
+}
 
 
 class Shop:
-    """A topic, and the database in which its messages have their effects.
+    """A topic, and the database that its handlers write to.
 
     Attributes:
-        name: the topic's, the app's and the consumer group's.
-        dead: the topic for failed messages.
-        db: the database, by a plain client.
-        produced: how many messages each partition got.
+        name: The name of the topic, the app and the consumer group.
+        dead: The name of the dead-letter topic.
+        db: The database, accessed through a plain PyMongo client.
+        produced: The number of messages produced to each partition.
     """
 
     def __init__(self, kafka: Broker, uri: str, admin: RawClient, database: str) -> None:
-        self.kafka, self._uri, self.db = kafka, uri, admin[database]
+        self.kafka = kafka
+        self._uri = uri
+        self.db = admin[database]
         self.name = random_name("shop")
         self.dead = f"{self.name}.dead"
         self.produced: Counter[int] = Counter()
         self._clients: list[Any] = []
 
     def produce(self, values: Iterable[object], partition: int = 0) -> None:
-        """Add messages with these values as text."""
+        """Produce one message for each value, converted to text."""
         sent = [str(value).encode() for value in values]
         self.kafka.produce_many(self.name, sent, partition=partition)
         self.produced[partition] += len(sent)
@@ -50,7 +53,7 @@ class Shop:
     def app(
         self, uri: str | None = None, *, client: Any = saferetry.MongoClient, **settings: Any
     ) -> App:
-        """Return the app as another process would have it, with a client of its own."""
+        """Create the app with a new client, as a separate process would."""
         self._clients.append(
             client(
                 uri or self._uri,
@@ -62,22 +65,22 @@ class Shop:
         return App(self.name, self._clients[-1], database=self.db.name)
 
     def adding(self, app: App, **options: Any) -> Any:
-        """Give an app a handler that adds each message to `effects`."""
+        """Register a handler that inserts each message's value into `effects`."""
 
         @app.topic(self.name, **options)
-        def add(message: Any) -> None:
+        def add(message) -> None:
             app.client[self.db.name].effects.insert_one({"value": message.value().decode()})
 
         return add
 
     def run(self, app: App, **options: Any) -> None:
-        """Run an app until it ends by itself."""
+        """Run an app in this thread until it stops."""
         workers = options.pop("workers", 1)
         app.run({"bootstrap.servers": self.kafka.address, **QUICK, **options}, workers=workers)
 
     @contextmanager
     def running(self, app: App, **options: Any) -> Iterator[Future[None]]:
-        """Run an app until the context ends; an error of its is raised there."""
+        """Run an app in the background; on exit, stop it and raise its error, if any."""
         with ThreadPoolExecutor(1) as pool:
             run = pool.submit(self.run, app, **options)
             try:
@@ -87,29 +90,29 @@ class Shop:
         run.result()
 
     def consume(self, app: App, timeout: float = 30.0, **options: Any) -> None:
-        """Run an app until all messages are done."""
+        """Run an app until all produced messages have been processed."""
         with self.running(app, **options) as run:
             eventually(lambda: run.done() or self.progress == self.produced, timeout)
 
     @property
     def progress(self) -> Mapping[int, int]:
-        """How far each partition is."""
+        """The stored offset of each partition that has advanced beyond 0."""
         return {
-            each["_id"]["partition"]: each["next"]
-            for each in self.db.saferetry_progress.find({"next": {"$gt": 0}})
+            document["_id"]["partition"]: document["next"]
+            for document in self.db.saferetry_progress.find({"next": {"$gt": 0}})
         }
 
     @property
     def effects(self) -> list[str]:
-        """The values of the messages that were done, in the order of their effects."""
-        return [each["value"] for each in self.db.effects.find().sort("$natural", 1)]
+        """The values that handlers have inserted, in insertion order."""
+        return [effect["value"] for effect in self.db.effects.find().sort("$natural", 1)]
 
     def dead_letters(self, count: int, timeout: float = 10.0) -> list[Any]:
-        """Return the first messages in the topic for failed ones; fewer if there are no more in time."""
+        """Return the first `count` dead letters, or fewer if the timeout expires."""
         return self.read(self.dead, count, timeout)
 
     def read(self, topic: str, count: int, timeout: float = 10.0) -> list[Any]:
-        """Return the first messages of a topic; fewer if there are no more in time."""
+        """Return the first `count` messages of a topic, or fewer if the timeout expires."""
         consumer = Consumer(
             {"bootstrap.servers": self.kafka.address, "group.id": "reader", "log_level": 0}
         )

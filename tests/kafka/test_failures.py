@@ -1,4 +1,4 @@
-"""Messages that fail: decided first, sent to the dead letters second, and never in the way of the others for good."""
+"""Failed messages: isolating them, dead letters, failure streaks, `on_failure` and `retry_on`."""
 
 from __future__ import annotations
 
@@ -16,16 +16,20 @@ from tests.support import eventually
 from tests.support.broker import Broker
 
 
-def failing(shop: Shop, app: App, junk: set[int], **options: Any) -> list[int]:
-    """Give an app a handler that adds each message and then fails for some offsets; return the list of offsets it has seen."""
+def add_failing_handler(shop: Shop, app: App, poison: set[int], **options: Any) -> list[int]:
+    """Register a handler that inserts each message and then raises at the `poison` offsets.
+
+    Returns:
+        A list that collects the offsets the handler is called with.
+    """
     seen: list[int] = []
 
     @app.topic(shop.name, dead_letters=shop.dead, **options)
-    def add_or_fail(message: Any) -> None:
+    def add_or_fail(message) -> None:
         seen.append(message.offset())
         app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
-        if message.offset() in junk:
-            raise ValueError("junk")
+        if message.offset() in poison:
+            raise ValueError("poison")
 
     return seen
 
@@ -35,23 +39,21 @@ def values(letters: list[Any]) -> list[str]:
 
 
 @pytest.mark.parametrize("together", [1, 10, 100])
-def test_messages_that_always_fail_are_the_only_ones_that_are_not_done(
-    shop: Shop, together: int
-) -> None:
+def test_only_poison_messages_are_dead_lettered(shop: Shop, together: int) -> None:
     shop.produce(range(30))
     app = shop.app()
-    failing(shop, app, {0, 7, 13, 14, 29}, together=together)
+    add_failing_handler(shop, app, {0, 7, 13, 14, 29}, together=together)
     shop.consume(app)
     assert shop.effects == [str(number) for number in range(30) if number not in {0, 7, 13, 14, 29}]
     assert values(shop.dead_letters(6)) == ["0", "7", "13", "14", "29"]
 
 
-def test_a_batch_is_halved_until_the_message_that_fails_is_alone(shop: Shop) -> None:
+def test_batch_is_halved_until_the_failing_message_is_isolated(shop: Shop) -> None:
     shop.produce(range(30))
     app = shop.app()
 
     @app.topic(shop.name, batch=True, dead_letters=shop.dead)
-    def add(messages: list[Any]) -> None:
+    def add(messages) -> None:
         found = [{"value": str(int(message.value()))} for message in messages]
         app.client[shop.db.name].effects.insert_many(found)
 
@@ -62,11 +64,11 @@ def test_a_batch_is_halved_until_the_message_that_fails_is_alone(shop: Shop) -> 
     assert values(shop.dead_letters(2)) == ["no number"]
 
 
-def test_a_dead_letter_is_the_message_itself_and_says_where_it_comes_from(shop: Shop) -> None:
+def test_dead_letter_is_the_original_message_with_origin_headers(shop: Shop) -> None:
     shop.kafka.produce(shop.name, b"secret", key=b"7", headers={"trace": b"abc"})
     shop.produced[0] += 1
     app = shop.app()
-    failing(shop, app, {0})
+    add_failing_handler(shop, app, {0})
     shop.consume(app)
     (letter,) = shop.dead_letters(1)
     assert (letter.key(), letter.value()) == (b"7", b"secret")
@@ -78,12 +80,12 @@ def test_a_dead_letter_is_the_message_itself_and_says_where_it_comes_from(shop: 
     }
 
 
-def test_a_letter_that_was_decided_and_not_sent_is_sent_at_the_next_start(shop: Shop) -> None:
+def test_pending_dead_letter_is_sent_at_the_next_start(shop: Shop) -> None:
     shop.produce(range(5))
     app = shop.app()
-    failing(shop, app, {2})
+    add_failing_handler(shop, app, {2})
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("saferetry._kafka.consumer.send", _die)
+        patch.setattr("saferetry._kafka.dead_letters.DeadLetterProducer.send", _crash)
         with pytest.raises(SystemExit):
             shop.run(app)
     shop.consume(app)
@@ -92,7 +94,7 @@ def test_a_letter_that_was_decided_and_not_sent_is_sent_at_the_next_start(shop: 
     assert "dead" not in (shop.db.saferetry_progress.find_one() or {})
 
 
-def test_a_letter_that_was_not_sent_is_found_where_progress_has_moved_under_a_running_consumer(
+def test_running_consumer_sends_the_pending_dead_letter_of_a_restored_backup(
     shop: Shop,
 ) -> None:
     shop.produce(range(5))
@@ -100,20 +102,19 @@ def test_a_letter_that_was_not_sent_is_found_where_progress_has_moved_under_a_ru
     shop.adding(app, dead_letters=shop.dead)
     with shop.running(app):
         eventually(lambda: shop.progress == shop.produced)
-        shop.db.saferetry_progress.update_one(
-            {"next": 5}, {"$set": {"next": 3, "dead": 2}}
-        )  # by a restored backup
+        # Simulate a restored backup.
+        shop.db.saferetry_progress.update_one({"next": 5}, {"$set": {"next": 3, "dead": 2}})
         shop.produce([5])
         eventually(lambda: shop.progress == shop.produced)
     assert shop.effects == [*"01234", *"345"]
     assert values(shop.dead_letters(1)) == ["2"]
 
 
-def _die(*_: Any) -> None:
+def _crash(*_: Any) -> None:
     raise SystemExit
 
 
-def test_a_message_that_uses_anothers_key_is_its_senders_fault(shop: Shop) -> None:
+def test_message_that_reuses_an_idempotency_key_is_dead_lettered(shop: Shop) -> None:
     shop.produce(["1 10", "1 20", "2 30"])
     app = shop.app()
 
@@ -122,7 +123,7 @@ def test_a_message_that_uses_anothers_key_is_its_senders_fault(shop: Shop) -> No
         app.client[shop.db.name].effects.insert_one({"value": f"{order} {amount}"})
 
     @app.topic(shop.name, dead_letters=shop.dead)
-    def pay(message: Any) -> None:
+    def pay(message) -> None:
         charge(*message.value().decode().split())
 
     shop.consume(app)
@@ -130,18 +131,18 @@ def test_a_message_that_uses_anothers_key_is_its_senders_fault(shop: Shop) -> No
     assert values(shop.dead_letters(1)) == ["1 20"]
 
 
-# In a row
+# Failure streaks
 
 
 @pytest.mark.parametrize("partitions", [1, 20])
-def test_a_bad_deployment_buries_nine_messages_however_often_it_restarts(
+def test_bad_deployment_dead_letters_only_nine_messages_across_restarts(
     open_shop: Callable[..., Shop], partitions: int
 ) -> None:
     shop = open_shop(partitions=partitions)
     for partition in range(partitions):
         shop.produce(range(15), partition)
     app = shop.app()
-    failing(shop, app, set(range(15)))
+    add_failing_handler(shop, app, set(range(15)))
     for _ in range(3):
         with pytest.raises(SafeRetryError, match="in a row"):
             shop.run(app)
@@ -152,76 +153,78 @@ def test_a_bad_deployment_buries_nine_messages_however_often_it_restarts(
     assert len(shop.effects) == 15 * partitions - 9
 
 
-def test_a_row_that_another_partition_has_ended_is_not_continued_after_a_restart(
+def test_streak_reset_by_another_partition_stays_reset_after_a_restart(
     open_shop: Callable[..., Shop],
 ) -> None:
     shop = open_shop(partitions=2)
     for partition, count in ((0, 9), (1, 9), (0, 1)):
         app = shop.app()
-        failing(shop, app, set(range(10)) if partition == 0 else set())
+        add_failing_handler(shop, app, set(range(10)) if partition == 0 else set())
         shop.produce(range(count), partition)
         shop.consume(app)
     assert len(shop.dead_letters(10)) == 10
 
 
-def test_thirty_junk_messages_in_a_row_are_buried_where_that_is_normal(shop: Shop) -> None:
+def test_stop_after_none_allows_any_number_of_consecutive_failures(shop: Shop) -> None:
     shop.produce(range(32))
     app = shop.app()
-    failing(shop, app, set(range(1, 31)), stop_after=None)
+    add_failing_handler(shop, app, set(range(1, 31)), stop_after=None)
     shop.consume(app)
     assert shop.effects == ["0", "31"]
     assert len(shop.dead_letters(30)) == 30
 
 
-# on_failure, retry_on, and nothing of that kind
+# on_failure, retry_on, and unhandled failures
 
 
-def test_what_on_failure_writes_takes_the_place_of_the_messages_effects(shop: Shop) -> None:
+def test_on_failure_writes_replace_the_writes_of_the_handler(shop: Shop) -> None:
     shop.produce(range(5))
     app = shop.app()
     database = app.client[shop.db.name]
 
-    def note(failure: Failure) -> None:
-        message, error = failure.arguments["message"], type(failure.exception).__name__
+    def record_failure(failure: Failure) -> None:
+        message = failure.arguments["message"]
+        error = type(failure.exception).__name__
         database.effects.insert_one({"value": f"{message.offset()} {error}"})
 
-    @app.topic(shop.name, together=5, on_failure=note)
-    def add(message: Any) -> None:
+    @app.topic(shop.name, together=5, on_failure=record_failure)
+    def add(message) -> None:
         if message.offset() == 2:
-            raise ValueError("junk")
+            raise ValueError("poison")
         database.effects.insert_one({"value": message.value().decode()})
 
     shop.consume(app)
     assert shop.effects == ["0", "1", "2 ValueError", "3", "4"]
 
 
-def test_a_failure_without_a_place_to_go_ends_the_run_again_and_again(shop: Shop) -> None:
+def test_unhandled_failure_stops_every_run_at_the_same_message(shop: Shop) -> None:
     shop.produce(range(5))
     app = shop.app()
 
     @app.topic(shop.name, together=5)
-    def add(message: Any) -> None:
+    def add(message) -> None:
         app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
         if message.offset() == 2:
-            raise ValueError("junk")
+            raise ValueError("poison")
 
     for _ in range(2):
-        with pytest.raises(ValueError, match="junk"):
+        with pytest.raises(ValueError, match="poison"):
             shop.run(app)
     assert shop.effects == ["0", "1"]
 
 
-def test_what_retry_on_names_is_waited_for_while_other_partitions_go_on(
+def test_retry_on_pauses_one_partition_while_others_continue(
     open_shop: Callable[..., Shop],
 ) -> None:
     shop = open_shop(partitions=2)
     shop.produce(["a0", "a1", "a2"], 0)
     shop.produce(range(50), 1)
-    app, trouble = shop.app(), iter(range(3))
+    app = shop.app()
+    timeouts = iter(range(3))
 
     @app.topic(shop.name, together=3, retry_on=TimeoutError, dead_letters=shop.dead)
-    def add(message: Any) -> None:
-        if message.value() == b"a1" and next(trouble, None) is not None:
+    def add(message) -> None:
+        if message.value() == b"a1" and next(timeouts, None) is not None:
             raise TimeoutError("the bank is closed")
         app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
 
@@ -231,16 +234,17 @@ def test_what_retry_on_names_is_waited_for_while_other_partitions_go_on(
     assert shop.effects[-1] == "a2"
 
 
-# Dead letters that do not get there
+# Undeliverable dead letters
 
 
-def test_a_letter_that_is_too_large_stops_the_consumer_and_nothing_is_lost(shop: Shop) -> None:
+def test_oversized_dead_letter_stops_the_consumer_without_loss(shop: Shop) -> None:
     shop.produce(["x" * 900_000, "small"])
     app = shop.app()
-    failing(shop, app, {0})
+    add_failing_handler(shop, app, {0})
     for _ in range(2):
         with pytest.raises(
-            SafeRetryError, match=f"{shop.name}/0/0 has failed, and '{shop.dead}' does not take it"
+            SafeRetryError,
+            match=f"{shop.name}/0/0 failed, and the dead-letter topic '{shop.dead}' rejected it",
         ):
             shop.run(app, **{"message.max.bytes": 500_000})
     shop.consume(app)
@@ -248,19 +252,20 @@ def test_a_letter_that_is_too_large_stops_the_consumer_and_nothing_is_lost(shop:
     assert len(shop.dead_letters(1)[0].value()) == 900_000
 
 
-def test_a_letter_whose_broker_is_silent_is_sent_later(
+def test_dead_letter_is_delivered_after_a_broker_outage(
     open_shop: Callable[..., Shop], own_kafka: Broker
 ) -> None:
-    shop, silence = open_shop(own_kafka), ExitStack()
+    shop = open_shop(own_kafka)
+    outage = ExitStack()
     shop.produce(range(5))
     app = shop.app()
 
     @app.topic(shop.name, dead_letters=shop.dead)
-    def add(message: Any) -> None:
+    def add(message) -> None:
         if message.offset() == 2:
-            silence.enter_context(own_kafka.pause())
-            threading.Timer(5, silence.close).start()
-            raise ValueError("junk")
+            outage.enter_context(own_kafka.pause())
+            threading.Timer(5, outage.close).start()
+            raise ValueError("poison")
         app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
 
     shop.consume(app, **{"message.timeout.ms": 1_500})

@@ -1,10 +1,9 @@
-"""Kafka's other clients for Python keep their own loop: `@app.once` below it does each message once."""
+"""`@app.once` deduplicates messages inside the consumer loops of other Kafka libraries."""
 
 from __future__ import annotations
 
 import asyncio
-from importlib import import_module  # kafka-python warns at its import, where no mark is heard yet
-from typing import Any
+from importlib import import_module
 
 import pytest
 from aiokafka import AIOKafkaConsumer
@@ -20,12 +19,14 @@ def test_kafka_python(shop: Shop) -> None:
     app = shop.app()
 
     @app.once()
-    def handle(message: Any) -> None:
+    def handle(message) -> None:
         app.client[shop.db.name].effects.insert_one({"value": message.value.decode()})
 
     shop.produce(range(5))
+    # Imported here, where the mark above filters the warning that the import raises.
+    kafka_python = import_module("kafka")
     for _ in range(2):  # the second consumer gets all messages again
-        consumer = import_module("kafka").KafkaConsumer(
+        consumer = kafka_python.KafkaConsumer(
             shop.name,
             bootstrap_servers=shop.kafka.address,
             group_id=None,
@@ -36,16 +37,15 @@ def test_kafka_python(shop: Shop) -> None:
             handle(message)
         consumer.close()
     assert shop.effects == ["0", "1", "2", "3", "4"]
-    assert message_of(shop.read(shop.name, 5)[-1]) == message_of(
-        message
-    )  # whoever changes the library keeps the entries
+    # Idempotency records stay valid for a user who switches to another Kafka library.
+    assert message_of(shop.read(shop.name, 5)[-1]) == message_of(message)
 
 
 async def test_aiokafka(shop: Shop) -> None:
     app = shop.app(client=saferetry.AsyncMongoClient)
 
     @app.once()
-    async def handle(message: Any) -> None:
+    async def handle(message) -> None:
         await app.client[shop.db.name].effects.insert_one({"value": message.value.decode()})
 
     shop.produce(range(5))
@@ -63,12 +63,13 @@ async def test_faststream(shop: Shop) -> None:
     app = shop.app(client=saferetry.AsyncMongoClient)
 
     @app.once()
-    async def write(message: Any) -> None:
+    async def write(message) -> None:
         await app.client[shop.db.name].effects.insert_one({"value": message.body.decode()})
 
     shop.produce(range(5))
     for _ in range(2):
-        broker, seen = KafkaBroker(shop.kafka.address, logger=None), asyncio.Queue[str]()
+        broker = KafkaBroker(shop.kafka.address, logger=None)
+        seen = asyncio.Queue[str]()
 
         @broker.subscriber(shop.name, auto_offset_reset="earliest")
         async def handle(_body: str, message: KafkaMessage) -> None:

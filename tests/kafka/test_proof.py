@@ -1,21 +1,21 @@
-"""A slice of the proof: see `proof`."""
+"""Short runs of the chaos test in `tests.kafka.proof`."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.kafka.proof import Proof
+from tests.kafka.proof import ChaosRun
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("way", ["alone", "together", "batch"])
-def test_every_effect_takes_place_once_and_in_order_whatever_befalls_the_consumers(
-    way: str,
+@pytest.mark.parametrize("mode", ["alone", "together", "batch"])
+def test_writes_are_applied_once_and_in_order_under_faults(
+    mode: str,
 ) -> None:
-    outcome = Proof(way, consumers=2, partitions=3).run(1_000, 30)
-    assert outcome.is_right, str(outcome)
+    outcome = ChaosRun(mode, consumers=2, partitions=3).run(1_000, 30)
+    assert outcome.passed, str(outcome)
 
 
-def test_with_plain_pymongo_effects_take_place_twice() -> None:
-    outcome = Proof("plain", consumers=2, partitions=3).run(300, 5)
-    assert outcome.doubles, str(outcome)
+def test_plain_pymongo_duplicates_writes_under_faults() -> None:
+    outcome = ChaosRun("plain", consumers=2, partitions=3).run(300, 5)
+    assert outcome.duplicates, str(outcome)

@@ -1,4 +1,4 @@
-"""Where a partition begins: what Kafka says, and what MongoDB knows, row by row."""
+"""Where an assigned partition starts, for each combination of offsets in Kafka and MongoDB."""
 
 from __future__ import annotations
 
@@ -8,14 +8,15 @@ from typing import Any
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
+from saferetry._kafka.cluster import ClusterInfo
 from saferetry.errors import SafeRetryError
 from tests.conftest import RawClient
 from tests.kafka.shop import Shop
 from tests.support import eventually, fail_command
 
 
-class Mock:
-    """librdkafka's own mock of a broker. It keeps what is said with an offset, which the lab's broker forgets."""
+class MockBroker:
+    """librdkafka's mock broker. Unlike the default test broker, it stores offset metadata."""
 
     def __init__(self) -> None:
         self._producer = Producer(
@@ -25,7 +26,7 @@ class Mock:
         self.address = f"{broker.host}:{broker.port}"
 
     def create_topic(self, name: str, partitions: int = 1) -> None:
-        """Do nothing: each topic is there, with four partitions."""
+        """Do nothing: the mock creates topics on demand, with four partitions."""
 
     def produce_many(self, topic: str, values: list[bytes], *, partition: int) -> None:
         for value in values:
@@ -35,17 +36,17 @@ class Mock:
 
 @pytest.fixture
 def faithful(open_shop: Callable[..., Shop], monkeypatch: pytest.MonkeyPatch) -> Shop:
-    """A shop on a broker that keeps what is said with an offset."""
+    """A shop on a broker that stores offset metadata."""
     for module in ("consumer", "assignment"):
         monkeypatch.setattr(
-            f"saferetry._kafka.{module}.describe",
-            lambda _kafka, topics: ("mock", dict.fromkeys(topics, "first")),
+            f"saferetry._kafka.{module}.describe_cluster",
+            lambda _settings, topics: ClusterInfo("mock", dict.fromkeys(topics, "first")),
         )
     monkeypatch.setattr(
         "tests.kafka.shop.QUICK",
         {"session.timeout.ms": 6_000, "heartbeat.interval.ms": 500, "log_level": 0},
     )
-    shop = open_shop(Mock())
+    shop = open_shop(MockBroker())
     shop.produce(range(10))
     return shop
 
@@ -61,48 +62,45 @@ def say(shop: Shop, offset: int, metadata: str) -> None:
     tool.close()
 
 
-def know(shop: Shop, offset: int, topic_id: str = "first") -> None:
-    """Let MongoDB know that the messages before this offset are done."""
-    place = {"app": shop.name, "topic": shop.name, "id": topic_id, "partition": 0}
+def store_offset(shop: Shop, offset: int, topic_id: str = "first") -> None:
+    """Store an offset in MongoDB, as if the messages before it had been processed."""
+    document_id = {"app": shop.name, "topic": shop.name, "id": topic_id, "partition": 0}
     shop.db.saferetry_progress.insert_one(
-        {"_id": place, "next": offset, "failures": 0, "cluster": "mock"}
+        {"_id": document_id, "next": offset, "failures": 0, "cluster": "mock"}
     )
 
 
-OURS, OLDER, TOOL = "saferetry first", "saferetry an older topic", ""
+# The metadata of offsets committed by saferetry, for a deleted topic, and by an admin tool.
+OURS = "saferetry first"
+STALE_METADATA = "saferetry an older topic"
+TOOL = ""
 
 
 @pytest.mark.parametrize(
-    ("known", "said", "first", "warning"),
+    ("stored", "committed", "first", "warning"),
     [
-        pytest.param(
-            None, (6, TOOL), 6, "6", id="a group that another consumer has brought so far"
-        ),
-        pytest.param(
-            None, (6, OLDER), 0, "", id="an offset of a topic that was deleted and made anew"
-        ),
-        pytest.param(4, None, 4, "", id="offsets that Kafka has forgotten"),
-        pytest.param(4, (4, TOOL), 4, "", id="a tool that has changed nothing"),
-        pytest.param(
-            4, (2, OURS), 4, "", id="a process that died before Kafka heard of its last messages"
-        ),
+        pytest.param(None, (6, TOOL), 6, "6", id="group taken over from another consumer"),
+        pytest.param(None, (6, STALE_METADATA), 0, "", id="offset of a deleted topic"),
+        pytest.param(4, None, 4, "", id="offset expired in Kafka"),
+        pytest.param(4, (4, TOOL), 4, "", id="tool committed the same offset"),
+        pytest.param(4, (2, OURS), 4, "", id="crash before the commit to Kafka"),
         pytest.param(4, (8, OURS), 4, "", id="a restored backup"),
         pytest.param(4, (1, TOOL), 4, "replay", id="offsets reset backwards"),
         pytest.param(4, (8, TOOL), 8, "replay", id="offsets set forwards"),
     ],
 )
-def test_a_consumer_begins_where_its_effects_end(
+def test_start_offset_is_resolved_from_mongodb_and_kafka(
     faithful: Shop,
     caplog: pytest.LogCaptureFixture,
-    known: int | None,
-    said: tuple[int, str] | None,
+    stored: int | None,
+    committed: tuple[int, str] | None,
     first: int,
     warning: str,
 ) -> None:
-    if known is not None:
-        know(faithful, known)
-    if said is not None:
-        say(faithful, *said)
+    if stored is not None:
+        store_offset(faithful, stored)
+    if committed is not None:
+        say(faithful, *committed)
     app = faithful.app()
     faithful.adding(app)
     faithful.consume(app)
@@ -110,19 +108,17 @@ def test_a_consumer_begins_where_its_effects_end(
     assert warning in caplog.text
 
 
-@pytest.mark.parametrize("said", [0, 6])
-def test_a_database_that_has_lost_its_progress_or_is_another_one_stops_the_consumer(
-    faithful: Shop, said: int
-) -> None:
-    say(faithful, said, OURS)
+@pytest.mark.parametrize("committed", [0, 6])
+def test_missing_stored_offset_stops_the_consumer(faithful: Shop, committed: int) -> None:
+    say(faithful, committed, OURS)
     app = faithful.app()
     faithful.adding(app)
-    with pytest.raises(SafeRetryError, match="another one serves this group.*replay"):
+    with pytest.raises(SafeRetryError, match="belongs to another database.*replay"):
         faithful.run(app)
     assert faithful.effects == []
 
 
-def test_a_group_can_be_taken_over_at_the_second_try_too(faithful: Shop, admin: RawClient) -> None:
+def test_group_takeover_survives_a_failed_first_attempt(faithful: Shop, admin: RawClient) -> None:
     say(faithful, 6, TOOL)
     app = faithful.app(record_ms=500, retry_ms=0)
     faithful.adding(app)
@@ -131,7 +127,7 @@ def test_a_group_can_be_taken_over_at_the_second_try_too(faithful: Shop, admin: 
     assert faithful.effects == ["6", "7", "8", "9"]
 
 
-def test_a_consumer_that_began_at_the_end_misses_nothing_that_comes_while_it_is_away(
+def test_consumer_started_at_latest_misses_nothing_while_it_is_down(
     faithful: Shop,
 ) -> None:
     app = faithful.app()
@@ -144,23 +140,25 @@ def test_a_consumer_that_began_at_the_end_misses_nothing_that_comes_while_it_is_
     assert faithful.effects == ["new"]
 
 
-def test_a_log_that_is_shorter_than_the_progress_stops_the_consumer(faithful: Shop) -> None:
-    know(faithful, 100)
+def test_stored_offset_beyond_the_end_of_the_log_stops_the_consumer(faithful: Shop) -> None:
+    store_offset(faithful, 100)
     app = faithful.app()
     faithful.adding(app)
-    with pytest.raises(SafeRetryError, match="ends at 10, but messages up to 100 are done"):
+    with pytest.raises(
+        SafeRetryError, match="ends at offset 10, but messages up to 100 have been processed"
+    ):
         faithful.run(app)
 
 
-def test_messages_that_were_deleted_before_they_were_done_are_counted(
+def test_messages_deleted_before_processing_are_counted_in_a_warning(
     faithful: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:
-    know(faithful, 3)
+    store_offset(faithful, 3)
     for number in range(8):  # the mock keeps 5 MB
         faithful.produce([f"{number}" * 900_000])
     app = faithful.app()
     faithful.adding(app)
     faithful.consume(app)
-    done = len(faithful.effects)
+    processed = len(faithful.effects)
     assert faithful.effects[-1][0] == "7"
-    assert f"{18 - 3 - done} messages were deleted before they were done" in caplog.text
+    assert f"{18 - 3 - processed} messages were deleted before they were processed" in caplog.text

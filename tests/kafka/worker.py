@@ -1,7 +1,7 @@
-"""A consumer as a process of its own: `python -m tests.kafka.worker JSON`.
+"""A consumer process for the chaos test: `python -m tests.kafka.worker JSON`.
 
-Each effect gets the next number of its partition. So one look tells what was done twice, left out or done too early: the
-message at offset 7 must have number 7.
+Each message takes the next sequence number of its partition, so the message at offset 7 must get
+number 7. Any duplicated, missing or reordered write shows up as a mismatch.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pymongo.errors import PyMongoError
 import saferetry
 from saferetry import App
 
-WAYS: dict[str, dict[str, Any]] = {
+MODES: dict[str, dict[str, Any]] = {
     "alone": {},
     "together": {"together": 50},
     "batch": {"batch": True},
@@ -32,25 +32,26 @@ WAYS: dict[str, dict[str, Any]] = {
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """What a consumer is told."""
+    """The configuration of a consumer process."""
 
-    way: str
+    mode: str
     name: str
     uri: str
     kafka: dict[str, Any]
     assignment: str  # the file in which it reports its partitions
 
 
-def report(job: Job, partitions: list[int]) -> None:
-    """Tell the proof which partitions this consumer has."""
+def report_assignment(job: Job, partitions: list[int]) -> None:
+    """Atomically publish this consumer's partitions to the chaos test."""
     draft = Path(f"{job.assignment}.draft")
     draft.write_text(json.dumps(partitions))
     draft.replace(job.assignment)
 
 
-def book(database: Any, messages: list[Any]) -> None:
-    """Write a message's effects: two documents, so that one of them can be missing."""
-    partition, count = messages[0].partition(), len(messages)
+def write_effects(database: Any, messages) -> None:
+    """Write to two collections, so that a partly applied message can be detected."""
+    partition = messages[0].partition()
+    count = len(messages)
     before = database.counters.find_one_and_update(
         {"_id": partition}, {"$inc": {"count": count}}, upsert=True
     ) or {"count": 0}
@@ -70,37 +71,44 @@ def consume(job: Job) -> None:
     client: Any = saferetry.MongoClient(job.uri)
     app = App(job.name, client, database=job.name)
 
-    @app.topic(job.name, **WAYS[job.way])
-    def handle(messages: Any) -> None:
-        book(client[job.name], messages if isinstance(messages, list) else [messages])
+    @app.topic(job.name, **MODES[job.mode])
+    def handle(messages) -> None:
+        write_effects(client[job.name], messages if isinstance(messages, list) else [messages])
 
     def keep_reporting() -> None:
         while True:
-            report(job, [int(each["partition"].rpartition("/")[2]) for each in app.health()])
+            names = [status["partition"] for status in app.health()]
+            report_assignment(job, [int(name.rpartition("/")[2]) for name in names])
             time.sleep(0.1)
 
     threading.Thread(target=keep_reporting, daemon=True).start()
     app.run(job.kafka)
 
 
-def consume_plainly(job: Job) -> None:
-    """Do the same as people do without us: again until there is no error, then commit the offset."""
+def consume_with_plain_pymongo(job: Job) -> None:
+    """Run the control with plain PyMongo: retry until there is no error, then commit the offset."""
     database = pymongo.MongoClient[Any](job.uri)[job.name]
     stopped: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _frame: stopped.append(number))
-    consumer = Consumer({
-        "group.id": job.name, "enable.auto.commit": False, "auto.offset.reset": "earliest", **job.kafka
-    })  # fmt: skip
-    consumer.subscribe(  # the default, eager protocol assigns and revokes all partitions at once
+    consumer = Consumer(
+        {
+            "group.id": job.name,
+            "enable.auto.commit": False,
+            "auto.offset.reset": "earliest",
+            **job.kafka,
+        }
+    )
+    # The default, eager protocol assigns and revokes all partitions at once.
+    consumer.subscribe(
         [job.name],
-        on_assign=lambda _, assigned: report(job, [each.partition for each in assigned]),
-        on_revoke=lambda *_: report(job, []),
+        on_assign=lambda _, assigned: report_assignment(job, [each.partition for each in assigned]),
+        on_revoke=lambda *_: report_assignment(job, []),
     )
     while not stopped:
         message = consumer.poll(0.1)
         while message is not None and message.error() is None and not stopped:
             try:
-                book(database, [message])
+                write_effects(database, [message])
             except PyMongoError:
                 time.sleep(0.1)
             else:
@@ -109,6 +117,13 @@ def consume_plainly(job: Job) -> None:
     consumer.close()
 
 
+def main() -> None:
+    job = Job(**json.loads(sys.argv[1]))
+    if job.mode == "plain":
+        consume_with_plain_pymongo(job)
+    else:
+        consume(job)
+
+
 if __name__ == "__main__":
-    given = Job(**json.loads(sys.argv[1]))
-    (consume_plainly if given.way == "plain" else consume)(given)
+    main()

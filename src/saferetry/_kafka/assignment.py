@@ -1,146 +1,187 @@
-"""Where each partition begins after an assignment: the progress kept in MongoDB against the offset that Kafka has."""
+"""Choosing where an assigned partition starts, from its offsets in MongoDB and in Kafka.
+
+Offsets that saferetry commits to Kafka are tagged in their metadata. That distinguishes them from
+offsets set by an admin tool or by another kind of consumer.
+"""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-from confluent_kafka import Consumer, KafkaException, TopicCollection, TopicPartition
-from confluent_kafka.admin import AdminClient
+from confluent_kafka import Consumer, KafkaException, TopicPartition
 
-from saferetry._kafka.offsets import Progress
-from saferetry._steps import Steps
-from saferetry.errors import ConfigurationError, SafeRetryError
+from saferetry._kafka.blocking import StepRunner
+from saferetry._kafka.cluster import REQUEST_TIMEOUT, describe_cluster
+from saferetry._kafka.offsets import OffsetStore
+from saferetry._kafka.retries import is_broker_unavailable
+from saferetry.errors import SafeRetryError
 
-ANSWER = 10.0  # seconds for an answer of the broker's
-NO_WARNINGS = {
-    "log_level": 3
-}  # of librdkafka's, which names each setting that is for consumers alone
-_MARK, _TRY = "saferetry ", "?"  # metadata of offsets
+_TAG_PREFIX = "saferetry "
+_PROBE_METADATA = "?"
+
 _log = logging.getLogger("saferetry")
-Play = Callable[[Steps[Any]], Any]
 
 
-def look_up(
+def tagged_offset(store: OffsetStore, offset: int) -> TopicPartition:
+    """Return an offset to commit to Kafka, tagged so that it can later be recognized as ours."""
+    return TopicPartition(store.topic, store.partition, offset, metadata=_tag(store))
+
+
+def load_offsets(
     consumer: Consumer,
-    places: list[TopicPartition],
-    kafka: Mapping[str, Any],
+    partitions: list[TopicPartition],
+    settings: Mapping[str, object],
     app: str,
     collection: Any,
-    play: Play,
-) -> Iterator[tuple[Progress, TopicPartition]]:
-    """Return what MongoDB knows of partitions, and the offsets that Kafka has for the app."""
-    cluster, ids = describe(
-        kafka, list({place.topic for place in places})
-    )  # a topic may have been made anew
-    for place in consumer.committed(places, timeout=ANSWER):
-        progress = Progress(
-            collection, cluster, app, place.topic, ids[place.topic], place.partition
+    run_steps: StepRunner,
+) -> Iterator[tuple[OffsetStore, TopicPartition]]:
+    """Yield each partition's stored offset in MongoDB and committed offset in Kafka."""
+    # The IDs are not cached, because a topic may have been recreated.
+    cluster = describe_cluster(settings, list({partition.topic for partition in partitions}))
+    for committed in consumer.committed(partitions, timeout=REQUEST_TIMEOUT):
+        store = OffsetStore(
+            collection,
+            cluster_id=cluster.cluster_id,
+            app=app,
+            topic=committed.topic,
+            topic_id=cluster.topic_ids[committed.topic],
+            partition=committed.partition,
         )
-        play(progress.read())
-        yield progress, place
+        run_steps(store.load())
+        yield store, committed
 
 
-def start_of(
-    consumer: Consumer, progress: Progress, place: TopicPartition, play: Play, *, from_end: bool
+def resolve_start_offset(
+    consumer: Consumer,
+    store: OffsetStore,
+    committed: TopicPartition,
+    run_steps: StepRunner,
+    *,
+    start_at_end: bool,
 ) -> int:
-    """Return the offset at which a partition begins after an assignment; from then on it has a progress.
+    """Return the offset to fetch an assigned partition from, and ensure it has a stored offset.
 
-    Where MongoDB knows the partition, that counts. But somebody may have set Kafka's offset on purpose, to pass over messages.
-    `from_end`: whether it begins at the log's end, and not at its beginning, where neither knows it.
+    The offset stored in MongoDB wins, unless someone has moved the group's offset in Kafka forward
+    in order to skip messages.
+
+    Args:
+        consumer: The consumer that the partition was assigned to.
+        store: The partition's stored offset, already loaded.
+        committed: The group's offset in Kafka, with its metadata.
+        run_steps: Runs MongoDB operations.
+        start_at_end: Whether to start at the end of the log, instead of its beginning, if neither
+            MongoDB nor Kafka has an offset.
 
     Raises:
-        MovedError: somebody else has it, too: look again.
-        SafeRetryError: nobody can know which of its messages are done; the message says what to do.
+        OffsetMovedError: Another consumer is using the partition; reload and try again.
+        SafeRetryError: It is impossible to know which messages have been processed.
     """
-    is_ours = place.metadata == mark(progress)
-    is_of_older_topic = (place.metadata or "").startswith(
-        _MARK
-    ) and not is_ours  # of this name, and deleted since
-    committed: int | None = None if place.offset < 0 or is_of_older_topic else place.offset
-    if progress.next is None:
-        if committed is not None and is_ours:
-            raise progress.lost(committed)
-        if committed is None and (other := play(progress.other_cluster())):
-            raise SafeRetryError(
-                f"{progress.app} has read {progress.topic!r} on the Kafka cluster {other}, not on this one"
-            )
-        oldest, end = consumer.get_watermark_offsets(place, timeout=ANSWER)
-        start = committed if committed is not None else end if from_end else oldest
-        if end > oldest:
-            _log.warning(
-                "%s: first start, at %s; messages that are there already: %s",
-                progress,
-                start,
-                end - oldest,
-            )
-        play(progress.move(start))
+    if store.next_offset is None:
+        start = _initial_offset(consumer, store, committed, run_steps, start_at_end=start_at_end)
+        run_steps(store.advance(start))
         return start
-    if committed not in (None, progress.next) and not is_ours and _keeps_metadata(consumer, place):
+
+    if _was_reset_externally(consumer, store, committed):
         _log.warning(
-            "%s: a tool or another consumer has set the group's offset from %s to %s. Messages between are passed over, but "
-            "none is done again: that takes `saferetry replay %s %s`",
-            progress, progress.next, committed, progress.app, progress.topic,
-        )  # fmt: skip
-        if committed > progress.next:
-            play(progress.move(committed, dead=progress.dead))
-    return progress.next if progress.dead is None else progress.dead
+            "%s: a tool or another consumer has moved the group's offset from %s to %s. Moving it "
+            "forward skips messages, but moving it back has no effect: to reprocess messages, use "
+            "`saferetry replay %s %s`",
+            store,
+            store.next_offset,
+            committed.offset,
+            store.app,
+            store.topic,
+        )
+        if committed.offset > store.next_offset:
+            pending = store.pending_dead_letter
+            run_steps(store.advance(committed.offset, pending_dead_letter=pending))
+
+    if store.pending_dead_letter is not None:
+        return store.pending_dead_letter
+    return store.next_offset
 
 
-def _keeps_metadata(consumer: Consumer, place: TopicPartition) -> bool:
-    """Tell whether the broker keeps what is said with an offset, by saying the same one again."""
-    again = TopicPartition(place.topic, place.partition, place.offset, metadata=_TRY)
+def _initial_offset(
+    consumer: Consumer,
+    store: OffsetStore,
+    committed: TopicPartition,
+    run_steps: StepRunner,
+    *,
+    start_at_end: bool,
+) -> int:
+    """Choose the start of a partition that has no stored offset."""
+    has_committed_offset = _is_usable(committed, store)
+    if has_committed_offset and _is_ours(committed, store):
+        raise store.missing_offset_error(committed.offset)
+    if not has_committed_offset and (other_cluster := run_steps(store.find_other_cluster())):
+        raise SafeRetryError(
+            f"{store.app} has consumed {store.topic!r} on the Kafka cluster {other_cluster}, "
+            "not on this one"
+        )
+
+    earliest, end = consumer.get_watermark_offsets(committed, timeout=REQUEST_TIMEOUT)
+    if has_committed_offset:
+        start = committed.offset
+    elif start_at_end:
+        start = end
+    else:
+        start = earliest
+    if end > earliest:
+        _log.warning(
+            "%s: first start, at offset %s; messages already in the partition: %s",
+            store,
+            start,
+            end - earliest,
+        )
+    return start
+
+
+def _tag(store: OffsetStore) -> str:
+    return _TAG_PREFIX + store.topic_id
+
+
+def _is_ours(committed: TopicPartition, store: OffsetStore) -> bool:
+    """Return whether saferetry committed this offset for the topic's current ID."""
+    return committed.metadata == _tag(store)
+
+
+def _is_usable(committed: TopicPartition, store: OffsetStore) -> bool:
+    """Return whether Kafka has an offset, other than one of a deleted topic of the same name."""
+    is_tagged = (committed.metadata or "").startswith(_TAG_PREFIX)
+    is_stale = is_tagged and not _is_ours(committed, store)
+    return committed.offset >= 0 and not is_stale
+
+
+def _was_reset_externally(
+    consumer: Consumer, store: OffsetStore, committed: TopicPartition
+) -> bool:
+    """Return whether someone else has committed an offset that differs from the stored one."""
+    return (
+        _is_usable(committed, store)
+        and committed.offset != store.next_offset
+        and not _is_ours(committed, store)
+        and _broker_keeps_metadata(consumer, committed)
+    )
+
+
+def _broker_keeps_metadata(consumer: Consumer, committed: TopicPartition) -> bool:
+    """Test whether the broker stores offset metadata, by committing the same offset again."""
+    probe = TopicPartition(
+        committed.topic, committed.partition, committed.offset, metadata=_PROBE_METADATA
+    )
     try:
-        consumer.commit(offsets=[again], asynchronous=False)
+        consumer.commit(offsets=[probe], asynchronous=False)
     except KafkaException as exc:
-        if is_silent(exc):
+        if is_broker_unavailable(exc):
             raise
-        return False  # this consumer was away for so long that others have the partition
-    if consumer.committed([again], timeout=ANSWER)[0].metadata == _TRY:
+        # This consumer was unresponsive for so long that the partition has been reassigned.
+        return False
+    if consumer.committed([probe], timeout=REQUEST_TIMEOUT)[0].metadata == _PROBE_METADATA:
         return True
     _log.warning(
-        "this broker keeps no metadata of offsets: a group moved forward by a tool stays unnoticed"
+        "this broker does not store offset metadata: if a tool moves the group's offset forward, "
+        "the change is ignored"
     )
     return False
-
-
-def is_silent(exc: BaseException | None) -> bool:
-    """Tell whether Kafka did not answer, or not yet."""
-    if isinstance(exc, SafeRetryError):
-        exc = exc.__cause__
-    return isinstance(exc, KafkaException) and (
-        exc.args[0].retriable() or exc.args[0].name().startswith("_")
-    )
-
-
-def mark(progress: Progress) -> str:
-    """Return the metadata with which offsets are committed: so we know later who has said it."""
-    return _MARK + progress.topic_id
-
-
-def describe(kafka: Mapping[str, Any], topics: list[str]) -> tuple[str, dict[str, str]]:
-    """Return the cluster's id and the topics' ids.
-
-    Raises:
-        ConfigurationError: a setting is wrong, or a topic cannot be read.
-        SafeRetryError: Kafka does not answer.
-    """
-    try:
-        admin, ids = AdminClient({**kafka, "log_level": 0}), {}  # its errors are told by ours
-    except KafkaException as exc:
-        raise ConfigurationError(f"Kafka's settings: {exc.args[0].str()}") from exc
-    for name, answer in admin.describe_topics(
-        TopicCollection(topics), request_timeout=ANSWER
-    ).items():
-        try:
-            ids[name] = str(answer.result().topic_id or "")
-        except KafkaException as exc:
-            error, where = exc.args[0], kafka.get("bootstrap.servers")
-            why = f"{where} ({error.name()}, {error.str()})"
-            if is_silent(exc):
-                raise SafeRetryError(f"Kafka does not answer at {why}") from exc
-            raise ConfigurationError(
-                f"no topic {name!r} can be read at {why}: create it, or let this user read it"
-            ) from exc
-    return str(admin.list_topics(timeout=ANSWER).cluster_id or ""), ids

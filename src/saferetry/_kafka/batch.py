@@ -1,86 +1,108 @@
-"""Messages of a partition that share a transaction, the move of its progress being the last statement."""
+"""Consecutive messages of one partition that are processed in a single transaction."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
+
+from confluent_kafka import Message
 
 from saferetry import _driver, _joining
 from saferetry._steps import Steps
 from saferetry.errors import ConfigurationError
 from saferetry.records.entries import Record
+from saferetry.records.once import Failure
 from saferetry.records.troubles import End
 
-_OPEN = 0.1  # seconds after which no further message joins: the transaction holds locks
+# Seconds after which a batch takes no further message, because its transaction holds locks.
+_MAX_DURATION = 0.1
 
 
 @dataclass(slots=True)
-class Topic:
-    """What `@app.topic` was given, and the row of its failures while it is consumed."""
-
-    name: str
-    handler: Any  # its name, function, retry_on and on_failure
-    together: int
-    batch: bool
-    dead_letters: str | None
-    stop_after: int | None
-    transaction: bool
-    row: Any = None
-
-
-class Group:
-    """One record made of the calls for several messages (see `records.once`).
-
-    Its result is the offset behind them, or None if they wrote nothing.
-
-    Args:
-        record: its name.
-        client: the app's.
-        function: what is called.
-        calls: the argument of each call, and the last message that is done by it.
+class Delivery:
+    """One call of a handler.
 
     Attributes:
-        at: the number of the call at work, from 0.
-        end: the offset behind the messages that are done.
-        attempts: how often it has begun.
+        argument: What the handler is called with.
+        last_offset: The offset of the last message that the call covers.
+    """
+
+    argument: Message | list[Message] | Failure
+    last_offset: int
+
+
+class MessageBatch:
+    """A unit of work that delivers one or more messages to a handler.
+
+    The executor runs it in a transaction whose last statement advances the stored offset.
+
+    Args:
+        record: The identity of the batch.
+        client: The app's MongoDB client.
+        function: The topic's handler, or its `on_failure` callback.
+        deliveries: The calls to make, in offset order.
+
+    Attributes:
+        current_index: The index of the delivery in flight, or of the one that raised.
+        next_offset: The offset that follows the last completed delivery.
+        attempts: How many times the batch has been started.
     """
 
     def __init__(
         self,
         record: Record,
         client: Any,
-        function: Callable[[Any], Any],
-        calls: list[tuple[Any, Any]],
+        function: Callable[..., object],
+        deliveries: Sequence[Delivery],
     ) -> None:
-        self.record, self.calls, self._client, self._function = record, calls, client, function
-        self.at = self.end = self.attempts = 0
+        self.record = record
+        self.deliveries = deliveries
+        self.current_index = 0
+        self.next_offset = 0
+        self.attempts = 0
+        self._client = client
+        self._function = function
 
-    def call(self) -> Any:
-        """Make the calls."""
-        return _driver.half_of(self._client).play(self._steps())
+    def call(self) -> object:
+        """Make one attempt. A slow batch ends early and leaves its remaining messages for later.
 
-    def _steps(self) -> Steps[int | None]:
-        self.attempts, began = self.attempts + 1, time.monotonic()
-        for self.at, (argument, last) in enumerate(self.calls):  # noqa: B020 - also read when a call has failed
-            result = yield partial(self._function, argument)
-            if isinstance(
-                result, Coroutine | Generator | AsyncGenerator
-            ):  # a decorator in between may hide that from ours
-                raise ConfigurationError(
-                    f"{self.record.handler} returned a {type(result).__name__}: nothing was done yet"
-                )
-            self.end = last.offset() + 1
-            if time.monotonic() - began > _OPEN:
-                break
-        transaction = _joining.around.get()
-        return self.end if transaction and transaction.wrote(self.record.digest) else None
+        Returns:
+            The offset to store, or None if nothing was written in a transaction. With an async
+            client, an awaitable of that value.
 
-    def call_without_transaction(self) -> Steps[tuple[End, Any]]:
-        """Make the calls, and return what `Executions.execute` would."""
+        Raises:
+            ConfigurationError: The handler returned a coroutine or generator that has not run.
+        """
+        return _driver.half_of(self._client).play(self._deliver())
+
+    def call_without_transaction(self) -> Steps[tuple[End, int | Exception | None]]:
+        """Make one attempt outside a transaction, and report its outcome as the executor would."""
         try:
-            return End.COMMIT, (yield self.call)
-        except Exception as exc:  # noqa: BLE001 - the partition decides
+            result = yield self.call
+        except Exception as exc:  # noqa: BLE001 - the caller classifies the error
             return End.RAISED, exc
+        return End.COMMIT, result
+
+    def _deliver(self) -> Steps[int | None]:
+        self.attempts += 1
+        started_at = time.monotonic()
+        for index, delivery in enumerate(self.deliveries):
+            self.current_index = index
+            result = yield partial(self._function, delivery.argument)
+            # Another decorator can hide the kind of function from the check in `@app.topic`.
+            if isinstance(result, Coroutine | Generator | AsyncGenerator):
+                raise ConfigurationError(
+                    f"{self.record.handler} returned a {type(result).__name__}, "
+                    "so its body has not run"
+                )
+            self.next_offset = delivery.last_offset + 1
+            if time.monotonic() - started_at > _MAX_DURATION:
+                break
+
+        transaction = _joining.around.get()
+        if transaction and transaction.wrote(self.record.digest):
+            return self.next_offset
+        return None

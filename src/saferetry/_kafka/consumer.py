@@ -1,309 +1,294 @@
-"""The consumer: one thread polls, so that no wait ever costs the membership; workers do one partition's messages at a time."""
+"""The polling thread: group membership, fetching, backpressure and offset commits to Kafka.
+
+Handlers never run in this thread, so a slow or retrying one cannot cost the group membership.
+"""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import logging
-import signal
 import threading
 import time
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Iterable, Mapping
 from typing import Any
 
-import tenacity
-from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 from pymongo.errors import PyMongoError
 
-from saferetry import _driver
-from saferetry._kafka.assignment import (
-    ANSWER,
-    NO_WARNINGS,
-    describe,
-    is_silent,
-    look_up,
-    mark,
-    start_of,
-)
-from saferetry._kafka.batch import Topic
-from saferetry._kafka.dead_letters import send
-from saferetry._kafka.offsets import MovedError, Row, collection_of
+from saferetry._kafka.assignment import load_offsets, resolve_start_offset, tagged_offset
+from saferetry._kafka.blocking import StepRunner
+from saferetry._kafka.cluster import REQUEST_TIMEOUT, describe_cluster
+from saferetry._kafka.config import KafkaConfig
+from saferetry._kafka.dead_letters import DeadLetterProducer
+from saferetry._kafka.messages import offset_of, topic_partition_of
+from saferetry._kafka.offsets import OffsetMovedError
 from saferetry._kafka.partition import Partition
-from saferetry._steps import Steps, play, play_async
+from saferetry._kafka.retries import retry_until
+from saferetry._kafka.topic import Topic
 from saferetry.errors import ConfigurationError, SafeRetryError
-from saferetry.records.entries import Entries
-from saferetry.records.troubles import is_passing
 
-_AT_ONCE = 500  # messages of one poll
-_POLL = 0.05  # seconds
-_TELL_KAFKA = 1.0  # seconds between two commits of offsets
-_LAST_GROUP = 5.0  # seconds for the messages at work at a revocation
-# The last one: the process was stopped for long; Kafka gives it partitions again.
-_PASSING = (KafkaError._PARTITION_EOF, KafkaError._TRANSPORT, KafkaError._MAX_POLL_EXCEEDED)
-_LATEST = ("latest", "largest", "end")
-_OURS = {  # where a partition begins and what is done is decided here
-    "auto.offset.reset": "error",
-    "enable.auto.commit": False,
-    "enable.auto.offset.store": False,
-    "partition.assignment.strategy": "cooperative-sticky",
-}
+# All durations are in seconds.
+_POLL_TIMEOUT = 0.05
+_COMMIT_INTERVAL = 1.0
+_REVOKE_TIMEOUT = 5.0  # for the batches in flight to finish
+_CLOSE_TIMEOUT = 5.0
+_SUSPENSION_THRESHOLD = 1.0  # a longer gap between polls means that the process was suspended
+
+_MAX_POLL_MESSAGES = 500
+
+# The buffer utilization at which fetching is paused and resumed.
+_PAUSE_ABOVE = 1.0
+_RESUME_AT = 0.5
+
+_HARMLESS_ERRORS = (
+    KafkaError._PARTITION_EOF,
+    KafkaError._TRANSPORT,
+    # The process was suspended for a long time. Kafka will assign partitions to it again.
+    KafkaError._MAX_POLL_EXCEEDED,
+)
+
 _log = logging.getLogger("saferetry")
 
 
-class Runner:
-    """Consumes the topics of one app until it is stopped. For its arguments see `App.run`."""
+class GroupConsumer:
+    """A member of the app's consumer group, which feeds messages to its assigned partitions.
+
+    Only `partitions` and `messages_arrived` may be used outside the polling thread.
+
+    Args:
+        config: The Kafka settings.
+        topics: The topics to consume.
+        client: The app's MongoDB client.
+        collection: The offsets collection.
+        run_steps: Runs MongoDB operations.
+        stopping: Ends polling and retries when it is set.
+
+    Attributes:
+        messages_arrived: Set whenever a message is buffered, to wake idle workers.
+
+    Raises:
+        ConfigurationError: A setting is invalid, or a topic is missing or not readable.
+        SafeRetryError: Kafka is unreachable.
+    """
 
     def __init__(
         self,
-        app: str,
+        config: KafkaConfig,
+        topics: Iterable[Topic],
         client: Any,
-        entries: Entries,
-        topics: list[Topic],
-        kafka: str | Mapping[str, Any],
-        workers: int,
+        collection: Any,
+        run_steps: StepRunner,
+        stopping: threading.Event,
     ) -> None:
-        self._kafka = {"bootstrap.servers": kafka} if isinstance(kafka, str) else {**kafka}
-        if self._kafka.setdefault("group.id", app) != app:
-            group = self._kafka["group.id"]
-            raise ConfigurationError(
-                f"the app's name is its consumer group: leave out group.id, or name the app {group!r}"
-            )
-        self._from_end = self._kafka.get("auto.offset.reset") in _LATEST
-        self._longest = int(self._kafka.get("max.poll.interval.ms", 300_000)) / 1000
-        self._app, self._client, self._entries, self._workers = app, client, entries, workers
-        self._play = _player(client)
+        self.messages_arrived = threading.Event()
+        self._config = config
         self._topics = {topic.name: topic for topic in topics}
-        self._progress = collection_of(client, entries.database)
+        self._client = client
+        self._collection = collection
+        self._run_steps = run_steps
+        self._stopping = stopping
         self._partitions: dict[TopicPartition, Partition] = {}
-        self._news, self._stop = threading.Event(), threading.Event()
-        self._error: BaseException | None = None
-        is_stopped = tenacity.stop_when_event_set(self._stop)
-        self._when_it_passes = tenacity.Retrying(
-            retry=tenacity.retry_if_exception(_may_pass),
-            wait=tenacity.wait_random_exponential(max=1.0),
-            stop=is_stopped,
-            sleep=tenacity.sleep_using_event(self._stop),
-            reraise=True,
+
+        dead_letter_topics = [
+            topic.dead_letters for topic in self._topics.values() if topic.dead_letters
+        ]
+        # Report bad settings and missing topics before any message is consumed.
+        describe_cluster(config.settings, list({*self._topics, *dead_letter_topics}))
+        self._consumer = Consumer(config.for_consumer())
+        self._dead_letters = DeadLetterProducer(config) if dead_letter_topics else None
+
+    def partitions(self) -> tuple[Partition, ...]:
+        """Return a snapshot of the assigned partitions. Thread-safe."""
+        return tuple(self._partitions.values())
+
+    def subscribe(self) -> None:
+        """Join the consumer group. Partitions are assigned later, during polling."""
+        self._consumer.subscribe(
+            list(self._topics),
+            on_assign=self._on_assign,
+            on_revoke=self._on_revoke,
+            on_lost=self._on_revoke,
         )
-        not_for_ever = tenacity.stop_after_delay(client._saferetry.record_ms / 1000)
-        self._at_the_start = self._when_it_passes.copy(stop=is_stopped | not_for_ever)
+        _log.info("%s is waiting for partitions of %s", self._config.app, ", ".join(self._topics))
 
-    def stop(self) -> None:
-        """Let `run` return soon. Thread-safe."""
-        self._stop.set()
-
-    def health(self) -> list[dict[str, Any]]:
-        """Say how each partition is: see `App.health`."""
-        return [partition.health() for partition in tuple(self._partitions.values())]
-
-    def run(self) -> None:
-        """Consume until `stop`, SIGTERM or SIGINT.
+    def poll_until_stopped(self) -> None:
+        """Fetch messages, supervise the partitions and commit offsets until `stopping` is set.
 
         Raises:
-            SafeRetryError: it cannot go on; the message says at which message, and what to do.
+            SafeRetryError: A handler hangs, or Kafka reports a permanent error.
         """
-        with contextlib.ExitStack() as stack:
-            if threading.current_thread() is threading.main_thread():
-                for each in (signal.SIGTERM, signal.SIGINT):
-                    stack.callback(signal.signal, each, signal.signal(each, lambda *_: self.stop()))
-            dead_letters = [
-                topic.dead_letters for topic in self._topics.values() if topic.dead_letters
-            ]
-            describe(self._kafka, list({*self._topics, *dead_letters}))
-            self._consumer = Consumer(self._kafka | _OURS)
-            without_end = {"message.timeout.ms": 0}
-            producer: Any = (
-                Producer(NO_WARNINGS | self._kafka | without_end) if dead_letters else None
-            )
-            self._bury = partial(send, producer, self._app)
-            self._at_the_start(lambda: self._play(self._entries.prepare()))
-            for topic in self._topics.values():
-                topic.row = Row(self._progress, self._app, topic.name)
-            self._consumer.subscribe(
-                list(self._topics),
-                on_assign=self._assign,
-                on_revoke=self._revoke,
-                on_lost=self._revoke,
-            )
-            _log.info("%s waits for partitions of %s", self._app, ", ".join(self._topics))
-            for number in range(self._workers):
-                threading.Thread(
-                    target=self._work, name=f"{self._app}-{number}", daemon=True
-                ).start()
-            try:
-                self._poll()
-            except BaseException as exc:  # noqa: BLE001 - raised below
-                if not (self._stop.is_set() and _may_pass(exc)):
-                    self._error = exc
-            self._stop.set()
-            self._revoke(self._consumer, list(self._partitions))
-            closing = threading.Thread(
-                target=self._consumer.close, daemon=True
-            )  # a silent broker would hold it up for minutes
-            closing.start()
-            closing.join(_LAST_GROUP)
-        if self._error is not None:
-            raise self._error
-
-    def _work(self) -> None:
-        """Let each partition in turn do some messages."""
-        while not self._stop.is_set():
-            self._news.clear()
-            has_worked = False
-            for partition in tuple(self._partitions.values()):
-                if (
-                    not self._stop.is_set()
-                    and partition.has_work
-                    and partition.turn.acquire(blocking=False)
-                ):
-                    try:
-                        partition.work()
-                    except BaseException as exc:  # noqa: BLE001 - SystemExit too ends `run`, not a thread of it
-                        self._error = exc
-                        self._stop.set()
-                    partition.turn.release()
-                    has_worked = True
-            if not has_worked:
-                self._news.wait(_POLL)
-
-    # The polling thread.
-
-    def _poll(self) -> None:
-        looked = told = awake = time.monotonic()
-        while not self._stop.is_set():
-            first = self._consumer.poll(_POLL)
-            for message in [] if first is None else [first, *self._consumer.consume(_AT_ONCE, 0)]:
-                if message.error() is not None:
-                    self._after_error(message)
-                elif partition := self._partitions.get(_place_of(message)):
-                    partition.add(message)
-                    self._news.set()
+        awake_since = time.monotonic()
+        polled_at = awake_since
+        committed_at = awake_since
+        while not self._stopping.is_set():
+            self._fetch()
             now = time.monotonic()
-            awake = (
-                now if now - looked > 1.0 else awake
-            )  # a process that was stopped, a suspended machine
-            looked = now
-            for place, partition in self._partitions.items():
-                self._look_after(place, partition, now - awake)
-            if now - told > _TELL_KAFKA:
-                told = now
-                self._tell_kafka(self._partitions)
+            if now - polled_at > _SUSPENSION_THRESHOLD:
+                awake_since = now
+            polled_at = now
 
-    def _look_after(self, place: TopicPartition, partition: Partition, awake: float) -> None:
-        """See that a partition gets on, and poll no more of it than it can do; `awake`: since so many seconds."""
-        if min(partition.health()["at_work"] or 0.0, awake) > self._longest:
+            for topic_partition, partition in self._partitions.items():
+                self._check_not_stuck(partition, seconds_awake=now - awake_since)
+                if partition.rewind_to is not None:
+                    self._seek(topic_partition, partition.rewind_to)
+                    partition.finish_rewind()
+                else:
+                    self._apply_backpressure(topic_partition, partition)
+
+            if now - committed_at > _COMMIT_INTERVAL:
+                committed_at = now
+                self._commit_offsets(self._partitions)
+
+    def close(self) -> None:
+        """Release all partitions and leave the group."""
+        self._on_revoke(self._consumer, list(self._partitions))
+        # In a separate thread, because an unresponsive broker would block it for minutes.
+        closing = threading.Thread(target=self._consumer.close, daemon=True)
+        closing.start()
+        closing.join(_CLOSE_TIMEOUT)
+
+    # Polling
+
+    def _fetch(self) -> None:
+        """Wait briefly for a message, then buffer it together with any others that are ready."""
+        first = self._consumer.poll(_POLL_TIMEOUT)
+        if first is None:
+            return
+        for message in [first, *self._consumer.consume(_MAX_POLL_MESSAGES, 0)]:
+            error = message.error()
+            if error is not None:
+                self._handle_error(message, error)
+            elif (partition := self._partitions.get(topic_partition_of(message))) is not None:
+                partition.buffer.append(message)
+                self.messages_arrived.set()
+
+    def _check_not_stuck(self, partition: Partition, seconds_awake: float) -> None:
+        """Enforce `max.poll.interval.ms` on the batch in flight.
+
+        Only the last `seconds_awake` count, so that a handler is not blamed for the time in which
+        the process or the machine was suspended.
+        """
+        limit = self._config.max_poll_interval
+        if min(partition.seconds_in_flight or 0.0, seconds_awake) > limit:
             raise SafeRetryError(
-                f"{partition.topic.handler.name} has been at {partition.progress} {partition.messages[0].offset()} for more "
-                f"than max.poll.interval.ms ({self._longest:g} s): stopped, as what hangs must not keep its partition"
+                f"{partition.topic.handler.name} has been processing {partition.store} offset "
+                f"{offset_of(partition.buffer.first)} for longer than max.poll.interval.ms "
+                f"({limit:g} s). The consumer has stopped so that the partition can be reassigned"
             )
-        if partition.back_to is not None:
-            self._go_to(place, partition.back_to)
-            partition.go_back()
-        elif partition.is_paused != (partition.fill > (0.5 if partition.is_paused else 1)):
-            partition.is_paused = not partition.is_paused
-            (self._consumer.pause if partition.is_paused else self._consumer.resume)([place])
 
-    def _go_to(self, place: TopicPartition, offset: int) -> None:
-        """Read on elsewhere. After a gap librdkafka refuses to seek, so the partition is assigned anew."""
-        self._consumer.incremental_unassign([place])
-        _begin(self._consumer, [TopicPartition(place.topic, place.partition, offset)])
-        self._partitions[place].is_paused = False
+    def _apply_backpressure(self, topic_partition: TopicPartition, partition: Partition) -> None:
+        """Pause fetching when a partition's buffer is full, and resume when it has room again."""
+        utilization = partition.buffer.utilization
+        if partition.is_fetch_paused and utilization <= _RESUME_AT:
+            partition.is_fetch_paused = False
+            self._consumer.resume([topic_partition])
+        elif not partition.is_fetch_paused and utilization > _PAUSE_ABOVE:
+            partition.is_fetch_paused = True
+            self._consumer.pause([topic_partition])
 
-    def _tell_kafka(self, partitions: Mapping[TopicPartition, Partition]) -> None:
-        """Commit offsets, never beyond what is committed in MongoDB; ask how long the logs are."""
-        news = []
-        for place, partition in partitions.items():
-            _, partition.end = self._consumer.get_watermark_offsets(place, cached=True)
-            offset = partition.progress.next
-            if offset is not None and offset != partition.told:
-                partition.told = offset
-                news.append(
-                    TopicPartition(
-                        place.topic, place.partition, offset, metadata=mark(partition.progress)
-                    )
-                )
-        if news:
-            self._consumer.commit(offsets=news)  # `close` sends what is left
+    def _seek(self, topic_partition: TopicPartition, offset: int) -> None:
+        """Continue fetching a partition from another offset."""
+        # librdkafka refuses to seek after an out-of-range offset, so reassign the partition.
+        self._consumer.incremental_unassign([topic_partition])
+        start = TopicPartition(topic_partition.topic, topic_partition.partition, offset)
+        self._start_fetching([start])
+        self._partitions[topic_partition].is_fetch_paused = False
 
-    def _after_error(self, message: Any) -> None:
-        error = message.error()
+    def _start_fetching(self, starts: list[TopicPartition]) -> None:
+        self._consumer.incremental_assign(starts)
+        # A partition that was paused when it was unassigned would silently stay paused.
+        self._consumer.resume(starts)
+
+    def _commit_offsets(self, partitions: Mapping[TopicPartition, Partition]) -> None:
+        """Commit the offsets stored in MongoDB, never later ones, and refresh the watermarks."""
+        offsets = []
+        for topic_partition, partition in partitions.items():
+            _, end = self._consumer.get_watermark_offsets(topic_partition, cached=True)
+            partition.high_watermark = end
+            offset = partition.store.next_offset
+            if offset is not None and offset != partition.committed_offset:
+                partition.committed_offset = offset
+                offsets.append(tagged_offset(partition.store, offset))
+        if offsets:
+            # The commit is asynchronous; closing the consumer sends any that are outstanding.
+            self._consumer.commit(offsets=offsets)
+
+    def _handle_error(self, message: Message, error: KafkaError) -> None:
         if error.code() == KafkaError._AUTO_OFFSET_RESET:
-            self._after_gap(message)
+            self._handle_offset_out_of_range(topic_partition_of(message), offset_of(message))
         elif error.code() == KafkaError.INCONSISTENT_GROUP_PROTOCOL:
             raise ConfigurationError(
-                f"other consumers are in the group {self._app!r}, with another partition.assignment.strategy: stop them first"
+                f"other consumers in the group {self._config.app!r} use a different "
+                "partition.assignment.strategy: stop them first"
             )
-        elif not error.retriable() and error.code() not in _PASSING:
+        elif not error.retriable() and error.code() not in _HARMLESS_ERRORS:
             raise SafeRetryError(
-                f"Kafka refuses to go on with {message.topic()!r}: {error.name()}"
+                f"Kafka reported a permanent error for {message.topic()!r}: {error.name()}"
             ) from KafkaException(error)
 
-    def _after_gap(self, message: Any) -> None:
-        """Go on at the oldest message, as the log does not have the next one."""
-        place, at = _place_of(message), message.offset()
-        oldest, end = self._consumer.get_watermark_offsets(place, timeout=ANSWER)
-        progress = self._partitions[place].progress
-        if at > end:
+    def _handle_offset_out_of_range(self, topic_partition: TopicPartition, offset: int) -> None:
+        """Continue at the earliest message, because the log no longer has the one at `offset`.
+
+        Raises:
+            SafeRetryError: The offset lies beyond the end of the log.
+        """
+        earliest, end = self._consumer.get_watermark_offsets(
+            topic_partition, timeout=REQUEST_TIMEOUT
+        )
+        store = self._partitions[topic_partition].store
+        if offset > end:
             raise SafeRetryError(
-                f"{progress} ends at {end}, but messages up to {at} are done: another cluster, or a log that lost some. "
-                f"`saferetry replay {self._app} {place.topic}` sets where to go on"
+                f"{store} ends at offset {end}, but messages up to {offset} have been processed: "
+                "this is a different cluster, or the log was truncated. Set the offset with "
+                f"`saferetry replay {store.app} {store.topic}`"
             )
-        _log.warning("%s: %s messages were deleted before they were done", progress, oldest - at)
-        self._go_to(place, oldest)
+        _log.warning(
+            "%s: %s messages were deleted before they were processed", store, earliest - offset
+        )
+        self._seek(topic_partition, earliest)
 
-    def _assign(self, _: Consumer, assigned: list[TopicPartition]) -> None:
+    # Rebalancing
+
+    def _on_assign(self, _consumer: Consumer, assigned: list[TopicPartition]) -> None:
         if assigned:
-            _begin(self._consumer, self._when_it_passes(self._find_starts, assigned))
+            retrying = retry_until(self._stopping)
+            self._start_fetching(retrying(self._open_partitions, assigned))
 
-    def _find_starts(self, assigned: list[TopicPartition]) -> list[TopicPartition]:
-        places = []
-        for progress, place in look_up(
-            self._consumer, assigned, self._kafka, self._app, self._progress, self._play
-        ):
-            start = start_of(self._consumer, progress, place, self._play, from_end=self._from_end)
-            places.append(TopicPartition(place.topic, place.partition, start))
-            self._partitions[place] = Partition(
-                self._topics[place.topic], progress, self._client, self._play, self._bury
+    def _open_partitions(self, assigned: list[TopicPartition]) -> list[TopicPartition]:
+        """Register newly assigned partitions and return the offsets to fetch them from."""
+        config = self._config
+        offsets = load_offsets(
+            self._consumer, assigned, config.settings, config.app, self._collection, self._run_steps
+        )
+        starts = []
+        for store, committed in offsets:
+            start = resolve_start_offset(
+                self._consumer, store, committed, self._run_steps, start_at_end=config.start_at_end
             )
-        return places
+            starts.append(TopicPartition(store.topic, store.partition, start))
+            # As a key, a TopicPartition is compared without its offset.
+            self._partitions[committed] = Partition(
+                self._topics[store.topic], store, self._client, self._run_steps, self._dead_letters
+            )
+        return starts
 
-    def _revoke(self, _: Consumer, revoked: list[TopicPartition]) -> None:
-        """Commit what is done, and leave the rest to whoever is next."""
-        leaving = {
-            place: self._partitions.pop(place) for place in revoked if place in self._partitions
+    def _on_revoke(self, _consumer: Consumer, revoked: list[TopicPartition]) -> None:
+        """Commit the offsets of processed messages, and leave the rest to the next owner."""
+        partitions = {
+            topic_partition: self._partitions.pop(topic_partition)
+            for topic_partition in revoked
+            if topic_partition in self._partitions
         }
-        for partition in leaving.values():
+        for partition in partitions.values():
             partition.revoke()
-        deadline = time.monotonic() + _LAST_GROUP
-        for partition in leaving.values():
-            if partition.turn.acquire(timeout=max(0.0, deadline - time.monotonic())):
-                with contextlib.suppress(MovedError, PyMongoError):
-                    partition.settle()
-        with contextlib.suppress(KafkaException):  # a member that was dismissed is refused
-            self._tell_kafka(leaving)
 
+        deadline = time.monotonic() + _REVOKE_TIMEOUT
+        for partition in partitions.values():
+            # The lock is never released: no worker may process a revoked partition.
+            if partition.lock.acquire(timeout=max(0.0, deadline - time.monotonic())):
+                with contextlib.suppress(OffsetMovedError, PyMongoError):
+                    partition.flush_offset()
 
-def _begin(consumer: Consumer, places: list[TopicPartition]) -> None:
-    """Begin at these offsets. A partition that was paused when it was given back would stay so, without a word."""
-    consumer.incremental_assign(places)
-    consumer.resume(places)
-
-
-def _may_pass(exc: BaseException) -> bool:
-    return is_passing(exc) or is_silent(exc) or isinstance(exc, MovedError)
-
-
-def _place_of(message: Any) -> TopicPartition:
-    return TopicPartition(message.topic(), message.partition())
-
-
-def _player(client: Any) -> Callable[[Steps[Any]], Any]:
-    """Return what makes steps where the client lives: in this thread, or in its event loop, else in one of ours."""
-    if not _driver.is_async(client):
-        return play
-    loop = _driver.loop_of(client)
-    if loop is None:  # it stays, as the client belongs to it from now on
-        loop = asyncio.new_event_loop()
-        threading.Thread(target=loop.run_forever, name="saferetry-loop", daemon=True).start()
-    return lambda steps: asyncio.run_coroutine_threadsafe(play_async(steps), loop).result()
+        # The broker rejects commits from a member that has been evicted from the group.
+        with contextlib.suppress(KafkaException):
+            self._commit_offsets(partitions)

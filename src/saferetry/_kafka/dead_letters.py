@@ -1,42 +1,67 @@
-"""Messages that have failed go to another topic, as they are, with headers that say where they come from."""
+"""Publishing failed messages to a dead-letter topic."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import cast
 
-from confluent_kafka import KafkaError, KafkaException, Producer
+from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
+from saferetry._kafka.config import KafkaConfig
 from saferetry.errors import SafeRetryError
 
+_POLL_TIMEOUT = 1.0  # seconds
 
-def send(producer: Producer, app: str, topic: str, message: Any, exc: Exception | None) -> None:
-    """Send a message and return when the broker has it, however long that takes. Thread-safe.
+_Headers = list[tuple[str, str | bytes | None]]
 
-    Raises:
-        SafeRetryError: the broker will never take it.
-    """
-    origin = f"{message.topic()}/{message.partition()}/{message.offset()}"
-    headers = {
-        "saferetry-origin": origin,
-        "saferetry-app": app,
-        "saferetry-error": type(exc).__name__
-        if exc is not None
-        else "unknown",  # no text: it may hold values
-    }
-    sent = [
-        *(message.headers() or []),
-        *((name, value.encode()) for name, value in headers.items()),
-    ]
-    answers: list[KafkaError | None] = []
-    note = lambda error, _: answers.append(error)  # noqa: E731
-    try:
-        producer.produce(topic, message.value(), message.key(), headers=sent, on_delivery=note)
-        while not answers:
-            producer.poll(1.0)
-    except KafkaException as refused:  # larger than message.max.bytes
-        answers.append(refused.args[0])
-    if error := answers[0]:
-        raise SafeRetryError(
-            f"{origin} has failed, and {topic!r} does not take it ({error.name()}): stopped. It is sent again at the next "
-            "start. If it is too large, raise message.max.bytes in the settings given to run"
-        )
+
+class DeadLetterProducer:
+    """Publishes failed messages unchanged, adding headers that name their origin. Thread-safe."""
+
+    def __init__(self, config: KafkaConfig) -> None:
+        self._app = config.app
+        self._producer = Producer(config.for_producer())
+
+    def send(self, topic: str, message: Message, exc: Exception | None) -> None:
+        """Publish a message and wait for the broker's acknowledgement, however long that takes.
+
+        Args:
+            topic: The dead-letter topic.
+            message: The message that failed.
+            exc: Why it failed; None if that is no longer known, as after a restart.
+
+        Raises:
+            SafeRetryError: The message was rejected permanently.
+        """
+        origin = f"{message.topic()}/{message.partition()}/{message.offset()}"
+        # Only the type is published, because the exception's text may contain user data.
+        error_type = "unknown" if exc is None else type(exc).__name__
+        headers: _Headers = [
+            *cast("_Headers", message.headers() or []),
+            ("saferetry-origin", origin.encode()),
+            ("saferetry-app", self._app.encode()),
+            ("saferetry-error", error_type.encode()),
+        ]
+        if error := self._produce(topic, message, headers):
+            raise SafeRetryError(
+                f"{origin} failed, and the dead-letter topic {topic!r} rejected it "
+                f"({error.name()}). The consumer has stopped and will resend it at the next start. "
+                "If it is too large, raise message.max.bytes in the settings passed to app.run"
+            )
+
+    def _produce(self, topic: str, message: Message, headers: _Headers) -> KafkaError | None:
+        """Produce a message, wait for its delivery report, and return the error if there is one."""
+        reports: list[KafkaError | None] = []
+
+        def on_delivery(error: KafkaError | None, _message: Message) -> None:
+            reports.append(error)
+
+        try:
+            self._producer.produce(
+                topic, message.value(), message.key(), headers=headers, on_delivery=on_delivery
+            )
+            while not reports:
+                self._producer.poll(_POLL_TIMEOUT)
+        except KafkaException as exc:
+            # The client itself rejects a message that exceeds message.max.bytes.
+            reports.append(exc.args[0])
+        return reports[0]

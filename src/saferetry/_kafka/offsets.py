@@ -1,15 +1,17 @@
-"""How far each partition is, kept in MongoDB beside the data: `saferetry_progress`.
+"""Consumer offsets, stored in the app's database in the collection `saferetry_progress`.
 
-    {_id: {app, topic, id: <topic id>, partition}, next: <offset>, dead: <offset>, cluster}
-    {_id: {app, topic}, row: <how many messages have failed in a row>}
+    {_id: {app, topic, id: <topic ID>, partition}, next: <offset>, dead: <offset>, cluster: <ID>}
 
-The transaction that holds a message's effects also moves `next`, and only from where this consumer has read it. So effects
-are committed in the order of offsets, each once, whoever believes that the partition is theirs.
+The transaction that holds a message's writes also advances `next`, with a compare-and-set against
+the value that this consumer last read. Writes are therefore committed once and in offset order,
+even if several consumers believe that they own the partition.
+
+In this package, the *stored* offset is the one in MongoDB, and the *committed* offset is the
+consumer group's in Kafka.
 """
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 from pymongo.errors import DuplicateKeyError
@@ -24,12 +26,15 @@ from saferetry.records.entries import AlreadyDoneError, Record
 COLLECTION = "saferetry_progress"
 
 
-class MovedError(AlreadyDoneError):
-    """Somebody else has moved a partition's progress: what is below it is done, all else is not."""
+class OffsetMovedError(AlreadyDoneError):
+    """A partition's stored offset has changed since this consumer read it.
+
+    The messages below the new offset count as processed, and no others do.
+    """
 
 
-def collection_of(client: Any, database: str) -> Any:
-    """Return the collection, read and written so that no failover takes anything back."""
+def offsets_collection(client: Any, database: str) -> Any:
+    """Return the offsets collection, with majority concerns so that failovers roll nothing back."""
     return client[database].get_collection(
         COLLECTION,
         read_concern=ReadConcern("majority"),
@@ -38,115 +43,126 @@ def collection_of(client: Any, database: str) -> Any:
     )
 
 
-class Progress:
-    """The progress of one partition, where its messages are remembered: see `records.once`.
+class OffsetStore:
+    """The stored offset of one partition. For messages, it takes the place of idempotency records.
 
     Attributes:
-        topic_id: changes when a topic is deleted and made anew; empty where the broker tells none.
-        next: the first offset that is not done, as read last; None: nothing is known of the partition.
-        dead: a message below it that was given up and may not have reached the dead letters.
+        topic_id: Changes when a topic is deleted and recreated. Empty if the broker reports none.
+        next_offset: The first unprocessed offset, as last read or written. None if MongoDB has no
+            offset for the partition.
+        pending_dead_letter: The offset of a failed message below `next_offset` that may not have
+            reached the dead-letter topic yet.
     """
 
     def __init__(
-        self, collection: Any, cluster: str, app: str, topic: str, topic_id: str, partition: int
+        self, collection: Any, cluster_id: str, app: str, topic: str, topic_id: str, partition: int
     ) -> None:
-        self.app, self.topic, self.topic_id, self.partition = app, topic, topic_id, partition
-        self.next: int | None = None
-        self.dead: int | None = None
-        self._collection, self._cluster = collection, cluster
+        self.app = app
+        self.topic = topic
+        self.topic_id = topic_id
+        self.partition = partition
+        self.next_offset: int | None = None
+        self.pending_dead_letter: int | None = None
+        self._collection = collection
+        self._cluster_id = cluster_id
         self._id = {"app": app, "topic": topic, "id": topic_id, "partition": partition}
 
     def __str__(self) -> str:
         return f"{self.topic}/{self.partition}"
 
-    def read(self) -> Steps[None]:
-        """Read what is known of the partition."""
-        known = (yield lambda: self._collection.find_one({"_id": self._id})) or {}
-        self.next, dead = known.get("next"), known.get("dead")
-        self.dead = None if dead is None or dead >= self.next else dead  # a replay does it again
+    def load(self) -> Steps[None]:
+        """Read `next_offset` and `pending_dead_letter` from MongoDB."""
+        document = (yield lambda: self._collection.find_one({"_id": self._id})) or {}
+        self.next_offset = document.get("next")
+        pending = document.get("dead")
+        if pending is not None and pending >= self.next_offset:
+            # The offset was rewound, so the failed message will be processed again.
+            pending = None
+        self.pending_dead_letter = pending
 
-    def find(self, _record: Record | None = None, session: Any = None) -> Steps[None]:
-        """See whether the progress is where it was, for everybody or as a transaction sees it.
+    def check_unchanged(self, session: Any = None) -> Steps[None]:
+        """Check that MongoDB still holds `next_offset`; in the session's transaction, if given.
 
         Raises:
-            MovedError: it is not.
+            OffsetMovedError: The stored offset has changed.
         """
-        known = (yield lambda: self._collection.find_one({"_id": self._id}, session=session)) or {}
-        if known.get("next") != self.next:
-            raise MovedError
+        document = yield lambda: self._collection.find_one({"_id": self._id}, session=session)
+        if (document or {}).get("next") != self.next_offset:
+            raise OffsetMovedError
 
-    def enter(self, _record: Record, result: int, session: Any) -> Steps[None]:
-        """Move the progress as part of a transaction; who commits it notes that in `next`."""
-        yield from self.move(result, session=session)
+    def find(self, _record: Record, /, session: Any = None) -> Steps[None]:
+        """Tell the executor that a batch is still unprocessed, by returning no stored result.
 
-    def move(self, to: int, *, dead: int | None = None, session: Any = None) -> Steps[None]:
-        """Set `next`, if it still is where it was read.
+        Raises:
+            OffsetMovedError: The stored offset has changed, so the batch is out of date.
+        """
+        yield from self.check_unchanged(session)
+
+    def enter(self, _record: Record, /, result: int, session: Any) -> Steps[None]:
+        """Advance the offset to a batch's `result` as part of the batch's transaction.
+
+        Raises:
+            OffsetMovedError: The stored offset has changed.
+        """
+        yield from self.advance(result, session=session)
+
+    def advance(
+        self, offset: int, *, pending_dead_letter: int | None = None, session: Any = None
+    ) -> Steps[None]:
+        """Store a new offset, provided that MongoDB still holds `next_offset`.
 
         Args:
-            to: the new value.
-            dead: a message below it that has yet to reach the dead letters; an earlier one has.
-            session: see `enter`.
+            offset: The first unprocessed offset.
+            pending_dead_letter: The offset of a message that has yet to be dead-lettered. Any
+                earlier one counts as delivered.
+            session: The transaction to write in. Since it may still abort, the caller must set
+                `next_offset` after the commit.
 
         Raises:
-            MovedError: it is elsewhere.
+            OffsetMovedError: The stored offset has changed.
         """
-        old = {"_id": self._id, "next": {"$exists": False} if self.next is None else self.next}
-        new = {"next": to, "cluster": self._cluster}
-        change = (
-            {"$set": new, "$unset": {"dead": ""}}
-            if dead is None
-            else {"$set": {**new, "dead": dead}}
-        )
+        is_new = self.next_offset is None
+        expected = {"$exists": False} if is_new else self.next_offset
+        query = {"_id": self._id, "next": expected}
+        fields = {"next": offset, "cluster": self._cluster_id}
+        if pending_dead_letter is None:
+            update = {"$set": fields, "$unset": {"dead": ""}}
+        else:
+            update = {"$set": {**fields, "dead": pending_dead_letter}}
+
         try:
             result = yield lambda: self._collection.update_one(
-                old, change, upsert=self.next is None, session=session
+                query, update, upsert=is_new, session=session
             )
         except DuplicateKeyError:
-            raise MovedError from None
+            raise OffsetMovedError from None
         if not result.matched_count and result.upserted_id is None:
-            raise MovedError
+            raise OffsetMovedError
+
         if session is None:
-            self.next, self.dead = to, dead
+            self.next_offset = offset
+            self.pending_dead_letter = pending_dead_letter
 
-    def put(self, to: int) -> Steps[None]:
-        """Set `next` by hand, wherever it is."""
-        change = {"$set": {"next": to, "cluster": self._cluster}}
-        yield lambda: self._collection.update_one({"_id": self._id}, change, upsert=True)
+    def overwrite(self, offset: int) -> Steps[None]:
+        """Store an offset unconditionally, at an operator's request."""
+        update = {"$set": {"next": offset, "cluster": self._cluster_id}}
+        yield lambda: self._collection.update_one({"_id": self._id}, update, upsert=True)
 
-    def lost(self, offset: int) -> SafeRetryError:
-        """Return the error for a partition that was done up to an offset, of which this database knows nothing."""
-        return SafeRetryError(
-            f"{self}: {self.app} has done messages up to {offset}, but this database knows nothing of them: it has lost its "
-            "progress, or another one serves this group. If it is the right one, "
-            f"`saferetry replay {self.app} {self.topic}` sets where to go on"
-        )
-
-    def other_cluster(self) -> Steps[str | None]:
-        """Return another Kafka cluster on which this app has read a topic of this name."""
+    def find_other_cluster(self) -> Steps[str | None]:
+        """Return the ID of another cluster on which this app has consumed a topic of this name."""
         query = {
             "_id.app": self.app,
             "_id.topic": self.topic,
-            "cluster": {"$exists": True, "$ne": self._cluster},
+            "cluster": {"$exists": True, "$ne": self._cluster_id},
         }
-        found = yield lambda: self._collection.find_one(query)
-        return found and str(found["cluster"])
+        document = yield lambda: self._collection.find_one(query)
+        return None if document is None else str(document["cluster"])
 
-
-class Row:
-    """How many messages of a topic have failed in a row, over all its partitions, consumers and restarts."""
-
-    def __init__(self, collection: Any, app: str, topic: str) -> None:
-        self._collection, self._id = collection, {"app": app, "topic": topic}
-        self._may_be_open = True  # an earlier process may have left one
-
-    def add(self) -> Steps[int]:
-        """Count a failure, and return how many there are."""
-        self._may_be_open = True
-        add = partial(self._collection.find_one_and_update, {"_id": self._id}, {"$inc": {"row": 1}})
-        return (yield partial(add, upsert=True, return_document=True))["row"]  # type: ignore[no-any-return]
-
-    def end(self) -> Steps[None]:
-        """Note that a message was done."""
-        if self._may_be_open:
-            yield lambda: self._collection.update_one({"_id": self._id}, {"$set": {"row": 0}})
-            self._may_be_open = False
+    def missing_offset_error(self, processed_up_to: int) -> SafeRetryError:
+        """Return the error for a partition that has been consumed but has no stored offset."""
+        return SafeRetryError(
+            f"{self}: {self.app} has processed messages up to offset {processed_up_to}, but this "
+            "database has no stored offset. Either it was lost, or the consumer group belongs to "
+            "another database. If this is the right database, set the offset with "
+            f"`saferetry replay {self.app} {self.topic}`"
+        )

@@ -1,287 +1,390 @@
-"""One partition at work: its messages are done in order, by one worker at a time."""
+"""Processing the messages of one assigned partition, in order and by one worker at a time."""
 
 from __future__ import annotations
 
 import logging
 import threading
 import time
-from collections import deque
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, cast
 
+from confluent_kafka import Message
 from pymongo.errors import ConnectionFailure, PyMongoError
 
 from saferetry import events
-from saferetry._kafka.batch import Group, Topic
-from saferetry._kafka.offsets import MovedError, Progress
-from saferetry._steps import Steps, jittered
+from saferetry._kafka.batch import Delivery, MessageBatch
+from saferetry._kafka.blocking import StepRunner
+from saferetry._kafka.buffer import MessageBuffer
+from saferetry._kafka.dead_letters import DeadLetterProducer
+from saferetry._kafka.messages import offset_of
+from saferetry._kafka.offsets import OffsetMovedError, OffsetStore
+from saferetry._kafka.topic import Topic
+from saferetry._steps import jittered
 from saferetry.errors import KeyReusedError, SafeRetryError
 from saferetry.records.entries import Record
 from saferetry.records.once import Executions, Failure, is_hopeless
 from saferetry.records.patience import Patience
 from saferetry.records.troubles import End, code_of, is_passing
 
-_MOST, _MOST_BYTES = 10_000, 16_000_000  # messages that wait, and their size
-_REST = 1.0  # seconds of a partition whose message cannot be done now
-_ROUNDS = 10  # with a passing error that is nobody else's fault: then the message has failed
-_MOVE, _CHECK, _WARN = 1.0, 60.0, 60.0  # seconds
-_OVERLOADED = (462, 509)  # newer servers say so without a label
+# All durations are in seconds.
+_INITIAL_BACKOFF = 0.001
+_MAX_BACKOFF = 0.5
+_PAUSE_DURATION = 1.0  # before a message that cannot be processed now is retried
+_PAUSE_WARNING_INTERVAL = 60.0
+_FLUSH_INTERVAL = 1.0  # between offset updates while handlers write nothing
+_IDLE_CHECK_INTERVAL = 60.0  # between checks of an idle partition's stored offset
+
+# A round is the series of attempts between two pauses. A message counts as failed after this many
+# rounds have ended in a transient error that no outage explains.
+_MAX_FAILED_ROUNDS = 10
+
+# Newer servers report overload with these codes and no error label.
+_OVERLOAD_CODES = (462, 509)
+
 _log = logging.getLogger("saferetry")
 
 
 class Partition:
-    """Messages that were polled, and how far they are done. The polling thread appends, a worker takes from the front.
+    """An assigned partition: the polling thread fills its buffer, and workers process it.
 
     Attributes:
-        turn: held by the worker that is at it.
-        at_work: when the messages at work began, or None.
-        is_revoked: whether it does nothing more.
-        back_to: an offset that the polling thread must go back to, or None.
-        is_paused: whether the polling thread takes no more of its messages.
-        end: of the log, as heard last.
-        told: the offset that Kafka has heard.
+        topic: The topic's handler and options.
+        store: The partition's offset in MongoDB.
+        buffer: The messages that have been polled but not yet processed.
+        lock: Must be held to call `process` or `flush_offset`.
+        rewind_to: An offset that the polling thread is asked to seek back to. Nothing is processed
+            while it is set.
+        is_fetch_paused: Whether the polling thread has stopped fetching because the buffer is full.
+        high_watermark: The end of the log, as last reported by the broker.
+        committed_offset: The offset that was last committed to Kafka.
     """
 
     def __init__(
         self,
         topic: Topic,
-        progress: Progress,
+        store: OffsetStore,
         client: Any,
-        play: Callable[[Steps[Any]], Any],
-        bury: Callable[..., None],
+        run_steps: StepRunner,
+        dead_letters: DeadLetterProducer | None,
     ) -> None:
-        """Prepare it; `bury` sends a message to a topic for failed ones, and says why."""
-        self.topic, self.progress = topic, progress
-        self.messages: deque[Any] = deque()
-        self._bytes_in = self._bytes_out = 0  # of all messages that came and went
-        self.turn = threading.Lock()
-        self.at_work: float | None = None
-        self.is_revoked = self.is_paused = False
-        self.back_to: int | None = None
-        self.end = 0
-        self.told: int | None = None
-        self._client, self._play, self._bury = client, play, bury
-        self._patience = Patience(0.0)
-        self._done = (
-            progress.next or 0
-        )  # behind the last message that is done, whether it wrote or not
-        self._size = (
-            topic.together
-        )  # of the next group: smaller after one that was lost, until it is done
-        self._rounds = 0
-        self._moved = time.monotonic()
-        self._rests_until = self._warned = 0.0
+        self.topic = topic
+        self.store = store
+        self.buffer = MessageBuffer()
+        self.lock = threading.Lock()
+        self.rewind_to: int | None = None
+        self.is_fetch_paused = False
+        self.high_watermark = 0
+        self.committed_offset: int | None = None
+
+        self._client = client
+        self._run_steps = run_steps
+        self._dead_letters = dead_letters
+        self._is_revoked = False
+        self._budget = Patience(0.0)
+        # The first unprocessed offset. It runs ahead of the stored one if handlers write nothing.
+        self._position = store.next_offset or 0
+        # Shrinks after a failed batch, and grows again with each success.
+        self._batch_size = topic.max_batch_size
+        self._failed_rounds = 0
+
+        self._in_flight_since: float | None = None
+        # When the stored offset was last written or confirmed.
+        self._synced_at = time.monotonic()
+        self._paused_until = 0.0
+        self._warned_at = 0.0
 
     @property
     def has_work(self) -> bool:
-        """Whether a worker should come by."""
+        """Whether a worker should call `process`."""
         now = time.monotonic()
-        is_free = not self.is_revoked and self.back_to is None and self._rests_until <= now
-        return is_free and (bool(self.messages) or now - self._moved > _CHECK)
+        if self._is_revoked or self.rewind_to is not None or self._paused_until > now:
+            return False
+        return bool(self.buffer) or now - self._synced_at > _IDLE_CHECK_INTERVAL
 
     @property
-    def fill(self) -> float:
-        """How full the queue is; 1 is full."""
-        return max(len(self.messages) / _MOST, (self._bytes_in - self._bytes_out) / _MOST_BYTES)
+    def seconds_in_flight(self) -> float | None:
+        """How long the current call of `process` has been running, if any. Thread-safe."""
+        since = self._in_flight_since
+        return None if since is None else time.monotonic() - since
 
-    def add(self, message: Any) -> None:
-        """Append a message that was polled."""
-        self._bytes_in += len(message)
-        self.messages.append(message)
-
-    def go_back(self) -> None:
-        """Forget what was polled: the polling thread goes on at `back_to`."""
-        self.messages.clear()
-        self._bytes_in, self.back_to = self._bytes_out, None
-
-    def health(self) -> dict[str, Any]:
-        """Say how it is: see `App.health`."""
-        now, began = time.monotonic(), self.at_work
+    def health(self) -> dict[str, object]:
+        """Return the partition's status, with the keys that `App.health` documents. Thread-safe."""
+        now = time.monotonic()
         return {
-            "partition": str(self.progress),
-            "lag": max(0, self.end - (self.progress.next or 0)),
-            "at_work": None if began is None else now - began,
-            "rests": self._rests_until > now,
-            "moved": now - self._moved,
+            "partition": str(self.store),
+            "lag": max(0, self.high_watermark - (self.store.next_offset or 0)),
+            "at_work": self.seconds_in_flight,
+            "rests": self._paused_until > now,
+            "moved": now - self._synced_at,
         }
 
-    def revoke(self) -> None:
-        """Let the messages at work end if they can, and none begin."""
-        self.is_revoked = True
-        self._patience.end()
+    def finish_rewind(self) -> None:
+        """Discard the buffer and resume, once the polling thread fetches from `rewind_to`."""
+        self.buffer.clear()
+        self.rewind_to = None
 
-    def work(self) -> None:
-        """Do the next messages, or see whether somebody else has moved the progress. What passes is waited for."""
+    def revoke(self) -> None:
+        """Let the batch in flight finish, but start no other batch or retry. Thread-safe."""
+        self._is_revoked = True
+        self._budget.end()
+
+    def process(self) -> None:
+        """Process the next batch or, if there is none, check whether the stored offset has moved.
+
+        A transient error pauses the partition. Any exception that is raised stops the consumer.
+        """
         if not self.has_work:
-            return  # another worker was here after the look at it
-        self.at_work = time.monotonic()
+            # Another worker has been here between the caller's check and its taking the lock.
+            return
+        self._in_flight_since = time.monotonic()
         try:
             try:
-                self._go_on()
-            except MovedError:
-                self._catch_up()
-        except PyMongoError as exc:  # at a statement of ours, or a message has failed with it
-            if self._rounds >= _ROUNDS or not is_passing(exc, has_worked=True):
+                self._process_buffer()
+            except OffsetMovedError:
+                self._follow_stored_offset()
+        except PyMongoError as exc:
+            # Either one of saferetry's own operations raised it, or a message has failed with it.
+            if not self._may_start_another_round(exc):
                 raise
-            self._rest(exc)
+            self._pause(exc)
         finally:
-            self.at_work = None
+            self._in_flight_since = None
 
-    def settle(self) -> None:
-        """Move the progress behind messages that are done and wrote nothing."""
-        if self._done > (self.progress.next or 0):
-            self._play(self.progress.move(self._done))
-        self._moved = time.monotonic()
-
-    def _go_on(self) -> None:
-        self._drop_what_is_done()
-        if not self.messages:
-            self._play(self.progress.find())
-            self._moved = time.monotonic()
-            return
-        self._do_next()
-        self._drop_what_is_done()
-        if not self.messages or time.monotonic() - self._moved > _MOVE:
-            self.settle()
-
-    def _drop_what_is_done(self, exc: Exception | None = None) -> None:
-        """Drop messages that are done; one that was given up goes to the dead letters first."""
-        while self.messages and self.messages[0].offset() < self._done:
-            if self.messages[0].offset() == self.progress.dead:
-                self._bury(self.topic.dead_letters, self.messages[0], exc)
-                self._play(self.progress.move(self._done))
-            self._bytes_out += len(self.messages.popleft())
-
-    def _do_next(self) -> None:
-        """Do as many messages as share a transaction now. If it is lost, it decides nothing unless there was only one."""
-        messages = [self.messages[at] for at in range(min(self._size, len(self.messages)))]
-        calls = (
-            [(messages, messages[-1])]
-            if self.topic.batch
-            else [(message, message) for message in messages]
-        )
-        group = self._group(self.topic.handler.function, calls)
-        exc = self._execute(group)
-        if exc is None:
-            self._size, self._rounds = min(2 * self._size, self.topic.together), 0
-            self._play(self.topic.row.end())
-        elif self.is_revoked:
-            return  # whoever is next decides
-        elif len(messages) > 1:
-            self._size = (len(messages) // 2 if self.topic.batch else group.at) or 1
-        elif self._is_not_now(exc):
-            self._rest(exc)
-        else:
-            self._fail(messages[0], exc, group.attempts)
-
-    def _group(self, function: Callable[[Any], Any], calls: list[tuple[Any, Any]]) -> Group:
-        key = f"{self.progress}/{self.messages[0].offset()}"
-        return Group(
-            Record(self.progress.app, self.topic.handler.name, key, b""),
-            self._client,
-            function,
-            calls,
-        )
-
-    def _execute(self, group: Group) -> Exception | None:
-        """Make a group's calls in a transaction that moves the progress, and return what they have failed with."""
-        self._patience = Patience(self._client._saferetry.record_ms / 1000)
-        while True:
-            if self.topic.transaction:
-                executions = Executions(group, self._client, self.progress, self._patience)
-                end, value = self._play(executions.execute())
-            else:
-                end, value = self._play(group.call_without_transaction())
-            if end is End.COMMIT:
-                self._done = group.end
-                if value is not None:
-                    self.progress.next, self._moved = value, time.monotonic()
-                self._tell("done")
-                return None
-            self._play(self.progress.find())  # it may have been committed after all
-            if (
-                end is not End.AGAIN
-                or len(group.calls) > 1
-                or not self._patience.left
-                or is_hopeless(value, group.attempts)
-            ):
-                return value  # type: ignore[no-any-return]
-            self._tell("again", value)
-            time.sleep(jittered(group.attempts, 0.001, 0.5))
-
-    def _is_not_now(self, exc: Exception) -> bool:
-        """Tell whether a message has not failed: the same may work later."""
-        if (
-            isinstance(exc, (ConnectionFailure, MovedError, *self.topic.handler.retry_on))
-            or code_of(exc) in _OVERLOADED
-        ):
-            return True  # nobody's fault: without end, as a service that is down for an hour must not fill the dead letters
-        self._rounds += 1
-        return is_passing(exc, has_worked=True) and self._rounds < _ROUNDS
-
-    def _rest(self, exc: Exception) -> None:
-        now = time.monotonic()
-        self._rests_until = now + _REST
-        if now - self._warned > _WARN:
-            self._warned = now
-            _log.warning("%s rests at offset %s: %s", self.progress, self._done, type(exc).__name__)
-            self._tell("paused", exc)
-
-    def _fail(self, message: Any, exc: Exception, attempts: int) -> None:
-        """Let `on_failure` or the dead letters have a message that has failed.
+    def flush_offset(self) -> None:
+        """Advance the stored offset past messages that were processed without writing anything.
 
         Raises:
-            SafeRetryError: too many have failed in a row. This message stays where it is.
+            OffsetMovedError: The stored offset has changed.
         """
-        topic, offset = self.topic, message.offset()
-        if isinstance(exc, SafeRetryError) and not isinstance(exc, KeyReusedError):
-            raise exc  # the program's fault, not the message's
-        self._tell("failed", exc)
-        length = self._play(topic.row.add())
-        if topic.stop_after is not None and length >= topic.stop_after:
-            raise SafeRetryError(
-                f"{length} messages of {topic.name!r} in a row have failed, the last one at {self.progress} {offset}: stopped, "
-                "as an outage or a bad deployment would fail them all. It is tried again at the next start. If they are junk, "
-                "pass stop_after=None"
-            ) from exc
-        if topic.handler.on_failure is not None:
-            failure = Failure(
-                topic.handler.name,
-                f"{self.progress}/{offset}",
-                {topic.handler.parameter: message},
-                exc,
-                attempts,
-            )
-            if error := self._execute(self._group(topic.handler.on_failure, [(failure, message)])):
-                raise error
-            self.settle()  # it is remembered in any case
-        elif topic.dead_letters is None:
-            raise exc
+        if self._position > (self.store.next_offset or 0):
+            self._run_steps(self.store.advance(self._position))
+        self._synced_at = time.monotonic()
+
+    # Batches
+
+    def _process_buffer(self) -> None:
+        self._discard_processed()
+        if not self.buffer:
+            self._run_steps(self.store.check_unchanged())
+            self._synced_at = time.monotonic()
+            return
+        self._process_batch()
+        self._discard_processed()
+        if not self.buffer or time.monotonic() - self._synced_at > _FLUSH_INTERVAL:
+            self.flush_offset()
+
+    def _discard_processed(self, exc: Exception | None = None) -> None:
+        """Remove processed messages from the buffer, first sending a pending dead letter.
+
+        Args:
+            exc: Why the pending dead letter's message failed, if that is known.
+        """
+        while self.buffer:
+            message = self.buffer.first
+            offset = offset_of(message)
+            if offset >= self._position:
+                break
+            if offset == self.store.pending_dead_letter:
+                self._send_dead_letter(message, exc)
+            self.buffer.remove_first()
+
+    def _process_batch(self) -> None:
+        """Run the next batch. A message is blamed for an error only if it was alone in it."""
+        messages = self.buffer.peek(self._batch_size)
+        if self.topic.takes_list:
+            deliveries = [Delivery(messages, offset_of(messages[-1]))]
         else:
-            self._play(self.progress.move(offset + 1, dead=offset))
-            self._done = offset + 1
-            self._drop_what_is_done(exc)
+            deliveries = [Delivery(message, offset_of(message)) for message in messages]
+        batch = self._new_batch(self.topic.handler.function, deliveries)
 
-    def _catch_up(self) -> None:
-        """Go on where somebody else has moved the progress."""
-        before = self._done
-        self._play(self.progress.read())
-        if self.progress.next is None:
-            raise self.progress.lost(before)
-        self._done = self.progress.next
-        if self._done < before:
+        error = self._execute(batch)
+        if error is None:
+            self._batch_size = min(2 * self._batch_size, self.topic.max_batch_size)
+            self._failed_rounds = 0
+            self._run_steps(self.topic.failure_streak.reset())
+        elif self._is_revoked:
+            # The partition's next owner will retry these messages.
+            return
+        elif len(messages) > 1:
+            # Isolate the failing message: halve a list, or stop before the call that raised.
+            size = len(messages) // 2 if self.topic.takes_list else batch.current_index
+            self._batch_size = max(1, size)
+        else:
+            self._pause_or_fail(messages[0], error, batch.attempts)
+
+    def _new_batch(
+        self, function: Callable[..., object], deliveries: Sequence[Delivery]
+    ) -> MessageBatch:
+        key = f"{self.store}/{offset_of(self.buffer.first)}"
+        identity = Record(self.store.app, self.topic.handler.name, key, b"")
+        return MessageBatch(identity, self._client, function, deliveries)
+
+    def _execute(self, batch: MessageBatch) -> Exception | None:
+        """Run a batch and return its error, or None if it succeeded.
+
+        A batch with a single delivery is retried with backoff while the retry budget lasts.
+
+        Raises:
+            OffsetMovedError: The stored offset has changed.
+        """
+        self._budget = Patience(self._client._saferetry.record_ms / 1000)
+        while True:
+            if self.topic.uses_transaction:
+                attempt = Executions(batch, self._client, self.store, self._budget).execute()
+            else:
+                attempt = batch.call_without_transaction()
+            outcome, value = self._run_steps(attempt)
+            if outcome is End.COMMIT:
+                self._on_committed(batch, stored_offset=value)
+                return None
+
+            error: Exception | None = value
+            # The transaction may have been committed despite the error.
+            self._run_steps(self.store.check_unchanged())
+            if (
+                outcome is not End.AGAIN
+                or len(batch.deliveries) > 1
+                or not self._budget.left
+                or is_hopeless(error, batch.attempts)
+            ):
+                return error
+            self._emit("again", error)
+            time.sleep(jittered(batch.attempts, _INITIAL_BACKOFF, _MAX_BACKOFF))
+
+    def _on_committed(self, batch: MessageBatch, stored_offset: int | None) -> None:
+        """Move past a successful batch; `stored_offset` is None if it did not store an offset."""
+        self._position = batch.next_offset
+        if stored_offset is not None:
+            self.store.next_offset = stored_offset
+            self._synced_at = time.monotonic()
+        self._emit("done")
+
+    # Errors
+
+    def _pause_or_fail(self, message: Message, exc: Exception, attempts: int) -> None:
+        """Decide whether a message that raised an error is retried later or has failed."""
+        if self._is_external(exc):
+            # Retried without limit: an hour's outage must not fill the dead-letter topic.
+            self._pause(exc)
+            return
+        self._failed_rounds += 1
+        if self._may_start_another_round(exc):
+            self._pause(exc)
+        else:
+            self._fail(message, exc, attempts)
+
+    def _is_external(self, exc: Exception) -> bool:
+        """Return whether an error is due to an outage, overload or another consumer."""
+        external_errors = (ConnectionFailure, OffsetMovedError, *self.topic.handler.retry_on)
+        return isinstance(exc, external_errors) or code_of(exc) in _OVERLOAD_CODES
+
+    def _may_start_another_round(self, exc: Exception) -> bool:
+        return self._failed_rounds < _MAX_FAILED_ROUNDS and is_passing(exc, has_worked=True)
+
+    def _pause(self, exc: Exception) -> None:
+        """Suspend processing briefly, leaving the worker free for other partitions."""
+        now = time.monotonic()
+        self._paused_until = now + _PAUSE_DURATION
+        if now - self._warned_at > _PAUSE_WARNING_INTERVAL:
+            self._warned_at = now
             _log.warning(
-                "%s: progress went back from %s to %s, by a restored backup or a replay: effects from there on are made again",
-                self.progress, before, self._done,
-            )  # fmt: skip
-        start = (
-            self._done if self.progress.dead is None else self.progress.dead
-        )  # nobody may have sent that one
-        if start < before:
-            self.back_to = start
+                "%s is paused at offset %s: %s", self.store, self._position, type(exc).__name__
+            )
+            self._emit("paused", exc)
 
-    def _tell(self, kind: events.Kind, exc: Exception | None = None) -> None:
-        seconds = time.monotonic() - (self.at_work or 0.0)
+    def _fail(self, message: Message, exc: Exception, attempts: int) -> None:
+        """Pass a failed message to `on_failure` or dead-letter it; without either, raise `exc`."""
+        if isinstance(exc, SafeRetryError) and not isinstance(exc, KeyReusedError):
+            # The program is at fault, not the message.
+            raise exc
+        self._emit("failed", exc)
+        self._count_failure(message, exc)
+        if self.topic.handler.on_failure is not None:
+            self._call_on_failure(self.topic.handler.on_failure, message, exc, attempts)
+        elif self.topic.dead_letters is not None:
+            self._dead_letter(message, exc)
+        else:
+            raise exc
+
+    def _count_failure(self, message: Message, exc: Exception) -> None:
+        """Extend the topic's failure streak.
+
+        Raises:
+            SafeRetryError: The streak has reached `stop_after`. The message stays unprocessed.
+        """
+        failures = self._run_steps(self.topic.failure_streak.increment())
+        if self.topic.stop_after is not None and failures >= self.topic.stop_after:
+            raise SafeRetryError(
+                f"{failures} messages of {self.topic.name!r} have failed in a row, the last at "
+                f"{self.store} offset {offset_of(message)}. The consumer has stopped, because an "
+                "outage or a bad deployment would fail every message, and will retry this one at "
+                "the next start. If the messages are really invalid, pass stop_after=None"
+            ) from exc
+
+    def _call_on_failure(
+        self,
+        on_failure: Callable[[Failure], object],
+        message: Message,
+        exc: Exception,
+        attempts: int,
+    ) -> None:
+        """Run the failure callback in a transaction that takes the place of the message's."""
+        offset = offset_of(message)
+        failure = Failure(
+            handler=self.topic.handler.name,
+            key=f"{self.store}/{offset}",
+            arguments={self.topic.handler.parameter: message},
+            exception=exc,
+            attempts=attempts,
+        )
+        batch = self._new_batch(on_failure, [Delivery(failure, offset)])
+        if error := self._execute(batch):
+            raise error
+        # Store the offset now, even if the callback wrote nothing.
+        self.flush_offset()
+
+    def _dead_letter(self, message: Message, exc: Exception) -> None:
+        """Mark a message as a pending dead letter and then send it, so a crash cannot lose it."""
+        offset = offset_of(message)
+        self._run_steps(self.store.advance(offset + 1, pending_dead_letter=offset))
+        self._position = offset + 1
+        self._discard_processed(exc)
+
+    def _send_dead_letter(self, message: Message, exc: Exception | None) -> None:
+        """Publish the pending dead letter and clear its marker in MongoDB."""
+        # This assumes that the topic still has the `dead_letters` option that led to the marker.
+        producer = cast("DeadLetterProducer", self._dead_letters)
+        producer.send(cast("str", self.topic.dead_letters), message, exc)
+        self._run_steps(self.store.advance(self._position))
+
+    def _follow_stored_offset(self) -> None:
+        """Continue from the stored offset after it has changed, rewinding if necessary.
+
+        Raises:
+            SafeRetryError: The stored offset has disappeared.
+        """
+        previous = self._position
+        self._run_steps(self.store.load())
+        if self.store.next_offset is None:
+            raise self.store.missing_offset_error(previous)
+        self._position = self.store.next_offset
+        if self._position < previous:
+            _log.warning(
+                "%s: the stored offset went back from %s to %s, after a restored backup or a "
+                "replay: reprocessing messages from there",
+                self.store,
+                previous,
+                self._position,
+            )
+
+        # A pending dead letter must be fetched too, since it may never have been sent.
+        pending = self.store.pending_dead_letter
+        start = self._position if pending is None else pending
+        if start < previous:
+            self.rewind_to = start
+
+    def _emit(self, kind: events.Kind, exc: Exception | None = None) -> None:
+        seconds = self.seconds_in_flight or 0.0
         events.tell(
-            kind, app=self.progress.app, handler=self.topic.handler.name, seconds=seconds, exc=exc
+            kind, app=self.store.app, handler=self.topic.handler.name, seconds=seconds, exc=exc
         )

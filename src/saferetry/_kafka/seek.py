@@ -1,4 +1,4 @@
-"""Setting an app's progress by hand, so that messages are done again or passed over: `saferetry replay`."""
+"""Reading and setting an app's offsets for `saferetry replay`, to reprocess or skip messages."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from typing import Any
 
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 
-from saferetry._kafka.assignment import ANSWER, look_up, mark
-from saferetry._kafka.offsets import Progress, collection_of
+from saferetry._kafka.assignment import load_offsets, tagged_offset
+from saferetry._kafka.cluster import REQUEST_TIMEOUT
+from saferetry._kafka.offsets import OffsetStore, offsets_collection
 from saferetry._steps import play
 from saferetry._validation import require
 from saferetry.errors import SafeRetryError
@@ -18,48 +19,54 @@ from saferetry.errors import SafeRetryError
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """How far an app is in a partition.
+    """An app's position in one partition.
 
     Attributes:
-        progress: the partition's.
-        oldest, end: the first message that Kafka still has, and the next one that will come.
-        committed: the offset that Kafka has for the app, or None.
+        progress: The offset stored in MongoDB.
+        oldest: The earliest offset that Kafka still retains.
+        end: The offset that the next produced message will get.
+        committed: The consumer group's offset in Kafka, if it has one.
     """
 
-    progress: Progress
+    progress: OffsetStore
     oldest: int
     end: int
     committed: int | None
 
     def __str__(self) -> str:
-        return f"{self.progress}: next {self.progress.next}, committed {self.committed}, earliest {self.oldest}"
+        return (
+            f"{self.progress}: next {self.progress.next_offset}, "
+            f"committed {self.committed}, earliest {self.oldest}"
+        )
 
     @property
     def next(self) -> int | None:
-        """The first message that is not done, or None: the app has never been here."""
-        return self.committed if self.progress.next is None else self.progress.next
+        """The first unprocessed offset, or None if the app has never consumed the partition."""
+        stored = self.progress.next_offset
+        return self.committed if stored is None else stored
 
     def target(self, start: str) -> int:
-        """Return the offset that "earliest", "committed" or a number means here.
+        """Resolve "earliest", "committed" or a number to an offset in this partition.
 
         Raises:
-            ConfigurationError: it is none of them.
+            ConfigurationError: `start` is none of these, or lies beyond the end of the log.
         """
-        if start == "committed":  # where there is none, it stays
-            return next(
-                offset
-                for offset in (self.committed, self.progress.next, self.oldest)
-                if offset is not None
-            )
+        if start == "committed":
+            if self.committed is not None:
+                return self.committed
+            # Without a committed offset, the position stays as it is.
+            return self.oldest if self.next is None else self.next
+
         require(
             start == "earliest" or start.isdecimal(),
-            f"an offset is a number, earliest or committed, not {start!r}",
+            f"the offset must be a number, earliest or committed, not {start!r}",
         )
         offset = self.oldest if start == "earliest" else max(self.oldest, int(start))
-        end = max(self.end, self.next or 0)  # Tansu counts batches
+        # The Tansu broker counts batches instead of messages, so its watermark can be too low.
+        end = max(self.end, self.next or 0)
         require(
             offset <= end,
-            f"{self.progress} ends at {end}: {offset} would pass over messages that are yet to come",
+            f"{self.progress} ends at {end}: offset {offset} would skip future messages",
         )
         return offset
 
@@ -67,37 +74,39 @@ class Position:
 def positions(
     client: Any, database: str, app: str, topic: str, kafka: Mapping[str, str]
 ) -> Iterator[Position]:
-    """Return how far an app is in each partition of a topic.
+    """Yield an app's position in each partition of a topic, using a sync MongoDB client.
 
     Raises:
-        SafeRetryError: the topic cannot be read.
+        SafeRetryError: The topic cannot be read.
     """
-    reader = Consumer({**kafka, "group.id": app})
+    consumer = Consumer({**kafka, "group.id": app})
     try:
-        numbers = sorted(reader.list_topics(topic, timeout=ANSWER).topics[topic].partitions)
-        require(numbers, f"there is no topic {topic!r} at {kafka.get('bootstrap.servers')}")
-        places = [TopicPartition(topic, number) for number in numbers]
-        for progress, place in look_up(
-            reader, places, kafka, app, collection_of(client, database), play
-        ):
-            oldest, end = reader.get_watermark_offsets(place, timeout=ANSWER)
-            yield Position(progress, oldest, end, place.offset if place.offset >= 0 else None)
+        metadata = consumer.list_topics(topic, timeout=REQUEST_TIMEOUT).topics[topic]
+        partitions = [TopicPartition(topic, number) for number in sorted(metadata.partitions)]
+        require(partitions, f"there is no topic {topic!r} at {kafka.get('bootstrap.servers')}")
+        collection = offsets_collection(client, database)
+        for store, committed in load_offsets(consumer, partitions, kafka, app, collection, play):
+            oldest, end = consumer.get_watermark_offsets(committed, timeout=REQUEST_TIMEOUT)
+            committed_offset = committed.offset if committed.offset >= 0 else None
+            yield Position(store, oldest, end, committed_offset)
     except KafkaException as exc:
         raise SafeRetryError(f"Kafka: {exc.args[0].str()}") from exc
     finally:
-        reader.close()
+        consumer.close()
 
 
-def go_to(moves: Mapping[Position, int], app: str, kafka: Mapping[str, str]) -> None:
-    """Set an app's progress; tell Kafka too, whose older offset would count as somebody's newer wish."""
-    news = []
-    for position, offset in moves.items():
-        progress = position.progress
-        play(progress.put(offset))
-        news.append(
-            TopicPartition(progress.topic, progress.partition, offset, metadata=mark(progress))
-        )
-    teller = Consumer({**kafka, "group.id": app})
-    with suppress(KafkaException):  # a running consumer tells it by itself
-        teller.commit(offsets=news, asynchronous=False)
-    teller.close()
+def go_to(targets: Mapping[Position, int], app: str, kafka: Mapping[str, str]) -> None:
+    """Overwrite an app's stored offsets, and commit them to Kafka.
+
+    Without the commit, the old offset in Kafka could be mistaken for a later reset by a tool.
+    """
+    offsets = []
+    for position, offset in targets.items():
+        play(position.progress.overwrite(offset))
+        offsets.append(tagged_offset(position.progress, offset))
+
+    consumer = Consumer({**kafka, "group.id": app})
+    # Kafka rejects the commit while a consumer is running, but that one then commits it itself.
+    with suppress(KafkaException):
+        consumer.commit(offsets=offsets, asynchronous=False)
+    consumer.close()

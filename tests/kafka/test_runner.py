@@ -1,4 +1,4 @@
-"""How a consumer starts, what it survives, and how it ends."""
+"""The life cycle of `App.run`: startup, handlers, shutdown and outages."""
 
 from __future__ import annotations
 
@@ -24,43 +24,46 @@ from tests.kafka.shop import Shop
 from tests.support import Mongod, eventually, fail_command
 from tests.support.broker import Broker
 
-# What cannot work is said at the start
+UNAUTHORIZED = 13
+NOT_WRITABLE_PRIMARY = 10107
+
+# Configuration errors at startup
 
 
 @pytest.mark.parametrize(
-    ("settings", "words"),
+    ("settings", "expected"),
     [
         ({"group.id": "another"}, "name the app 'another'"),
         ({"bootstrap.servers": "127.0.0.1:1"}, "127.0.0.1:1"),
     ],
 )
-def test_a_setting_that_cannot_work_is_named(
-    shop: Shop, settings: dict[str, Any], words: str
+def test_unusable_setting_is_named_in_the_error(
+    shop: Shop, settings: dict[str, Any], expected: str
 ) -> None:
     app = shop.app()
     shop.adding(app)
-    with pytest.raises(SafeRetryError, match=words):
+    with pytest.raises(SafeRetryError, match=expected):
         shop.run(app, **settings)
 
 
-def test_a_topic_that_does_not_exist_is_named(shop: Shop) -> None:
+def test_missing_topic_is_named_in_the_error(shop: Shop) -> None:
     app = shop.app()
 
     @app.topic("ordres")
-    def handle(message: Any) -> None: ...
+    def handle(message) -> None: ...
 
     with pytest.raises(ConfigurationError, match="'ordres'"):
         shop.run(app)
 
 
-def test_dead_letters_whose_topic_does_not_exist_are_named_at_the_start(shop: Shop) -> None:
+def test_missing_dead_letter_topic_is_reported_at_startup(shop: Shop) -> None:
     app = shop.app()
     shop.adding(app, dead_letters="ordres.dead")
     with pytest.raises(ConfigurationError, match=r"'ordres\.dead'"):
         shop.run(app)
 
 
-def test_a_server_without_transactions_is_refused_before_any_message_has_failed(
+def test_standalone_server_is_rejected_before_any_message_fails(
     shop: Shop, standalone: Mongod
 ) -> None:
     app = shop.app(standalone.uri)
@@ -71,19 +74,19 @@ def test_a_server_without_transactions_is_refused_before_any_message_has_failed(
     assert shop.dead_letters(1, timeout=2) == []
 
 
-def test_an_app_without_a_client_or_a_topic_says_so(kafka: Broker, shop: Shop) -> None:
+def test_app_without_a_client_or_a_topic_is_rejected(kafka: Broker, shop: Shop) -> None:
     with pytest.raises(ConfigurationError, match="@app.topic"):
         shop.run(shop.app())
     app = App(shop.name)
 
     @app.topic(shop.name)
-    def handle(message: Any) -> None: ...
+    def handle(message) -> None: ...
 
     with pytest.raises(ConfigurationError, match=r"set app\.client"):
         shop.run(app)
 
 
-async def test_run_inside_a_running_loop_says_how_to_call_it(shop: Shop) -> None:
+async def test_run_inside_an_event_loop_suggests_to_thread(shop: Shop) -> None:
     app = shop.app()
     shop.adding(app)
     with pytest.raises(ConfigurationError, match=r"await asyncio\.to_thread\(app\.run"):
@@ -93,7 +96,7 @@ async def test_run_inside_a_running_loop_says_how_to_call_it(shop: Shop) -> None
 # Handlers
 
 
-async def test_coroutine_handlers_run_in_the_loop_of_the_service_that_runs_the_app(
+async def test_async_handlers_run_in_the_event_loop_of_the_client(
     shop: Shop,
 ) -> None:
     app = shop.app(client=saferetry.AsyncMongoClient)
@@ -101,7 +104,7 @@ async def test_coroutine_handlers_run_in_the_loop_of_the_service_that_runs_the_a
     loops = set()
 
     @app.topic(shop.name, together=10)
-    async def add(message: Any) -> None:
+    async def add(message) -> None:
         loops.add(asyncio.get_running_loop())
         await app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
 
@@ -112,11 +115,11 @@ async def test_coroutine_handlers_run_in_the_loop_of_the_service_that_runs_the_a
     await app.client.close()
 
 
-def test_coroutine_handlers_run_without_a_loop_of_the_users(shop: Shop) -> None:
+def test_async_handlers_run_without_an_existing_event_loop(shop: Shop) -> None:
     app = shop.app(client=saferetry.AsyncMongoClient)
 
     @app.topic(shop.name, batch=True)
-    async def add(messages: list[Any]) -> None:
+    async def add(messages) -> None:
         await app.client[shop.db.name].effects.insert_many(
             [{"value": each.value().decode()} for each in messages]
         )
@@ -126,52 +129,57 @@ def test_coroutine_handlers_run_without_a_loop_of_the_users(shop: Shop) -> None:
     assert shop.effects == [str(number) for number in range(30)]
 
 
-def test_a_handler_that_hangs_ends_the_run_and_is_named(shop: Shop) -> None:
-    app, ends = shop.app(), threading.Event()
+def test_hanging_handler_stops_the_run_and_is_named(shop: Shop) -> None:
+    app = shop.app()
+    release = threading.Event()
 
     @app.topic(shop.name)
-    def hang(message: Any) -> None:
-        ends.wait(60)
+    def hang(message) -> None:
+        release.wait(60)
 
     shop.produce(range(3))
-    with pytest.raises(SafeRetryError, match=f"hang has been at {shop.name}/0 0"):
+    with pytest.raises(SafeRetryError, match=f"hang has been processing {shop.name}/0 offset 0"):
         shop.run(app, **{"max.poll.interval.ms": 3_000})
-    ends.set()
+    release.set()
 
 
-def test_a_handler_that_calls_exit_ends_the_run(shop: Shop) -> None:
+def test_sys_exit_in_a_handler_stops_the_run(shop: Shop) -> None:
     app = shop.app()
 
     @app.topic(shop.name, dead_letters=shop.dead)
-    def leave(message: Any) -> None:
+    def exit_process(message) -> None:
         app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
         if message.offset() == 1:
             sys.exit("enough")
 
     shop.produce(range(3))
-    began = time.monotonic()
+    started_at = time.monotonic()
     with pytest.raises(SystemExit, match="enough"):
         shop.run(app)
     assert shop.effects == ["0"]
-    assert time.monotonic() - began < 4
+    assert time.monotonic() - started_at < 4
 
 
-# Ends
+# Shutdown
 
 
 @pytest.mark.parametrize("number", [None, signal.SIGTERM, signal.SIGINT])
-def test_a_run_ends_soon_and_the_next_one_goes_on_there(
+def test_run_stops_promptly_and_the_next_one_resumes(
     shop: Shop, number: signal.Signals | None
 ) -> None:
-    app, seen = shop.app(), []
+    app = shop.app()
+    seen = []
 
     @app.topic(shop.name, together=5)
-    def add(message: Any) -> None:
+    def add(message) -> None:
         seen.append(message.offset())
         time.sleep(0.02)
         app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
         if message.offset() == 7:
-            app.stop() if number is None else os.kill(os.getpid(), number)
+            if number is None:
+                app.stop()
+            else:
+                os.kill(os.getpid(), number)
 
     before = signal.getsignal(signal.SIGTERM)
     shop.produce(range(100))
@@ -183,7 +191,7 @@ def test_a_run_ends_soon_and_the_next_one_goes_on_there(
     assert shop.effects == [str(number) for number in range(100)]
 
 
-def test_stop_before_the_run_has_begun_to_poll_ends_it_too(shop: Shop) -> None:
+def test_stop_takes_effect_before_polling_has_started(shop: Shop) -> None:
     app = shop.app()
     shop.adding(app)
     for _ in range(3):
@@ -191,7 +199,7 @@ def test_stop_before_the_run_has_begun_to_poll_ends_it_too(shop: Shop) -> None:
             pass
 
 
-def test_a_silent_broker_does_not_hold_up_the_end_of_the_run(
+def test_unresponsive_broker_does_not_block_shutdown(
     open_shop: Callable[..., Shop], own_kafka: Broker
 ) -> None:
     shop = open_shop(own_kafka)
@@ -205,10 +213,10 @@ def test_a_silent_broker_does_not_hold_up_the_end_of_the_run(
             eventually(run.done, 10)
 
 
-# What it survives
+# Outages, limits and health
 
 
-def test_a_primary_that_is_away_for_longer_than_a_records_time_costs_no_message(
+def test_primary_outage_longer_than_the_retry_budget_loses_no_message(
     shop: Shop, admin: RawClient
 ) -> None:
     app = shop.app(record_ms=500, retry_ms=200)
@@ -224,7 +232,11 @@ def test_a_primary_that_is_away_for_longer_than_a_records_time_costs_no_message(
             ["insert", "update", "find"],
         ):
             with fail_command(
-                admin, app_name=shop.name, commands=commands, errorCode=10107, closeConnection=False
+                admin,
+                app_name=shop.name,
+                commands=commands,
+                errorCode=NOT_WRITABLE_PRIMARY,
+                closeConnection=False,
             ):
                 time.sleep(1.5)
                 assert not run.done()
@@ -233,16 +245,18 @@ def test_a_primary_that_is_away_for_longer_than_a_records_time_costs_no_message(
     assert shop.effects == [str(number) for number in range(100)]
 
 
-def test_an_idle_consumer_survives_an_absent_primary(
+def test_idle_consumer_survives_a_primary_outage(
     shop: Shop, admin: RawClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("saferetry._kafka.partition._CHECK", 0.1)
+    monkeypatch.setattr("saferetry._kafka.partition._IDLE_CHECK_INTERVAL", 0.1)
     app = shop.app(record_ms=500, retry_ms=200)
     shop.adding(app)
     shop.produce(range(3))
     with shop.running(app) as run:
         eventually(lambda: shop.progress == shop.produced)
-        with fail_command(admin, app_name=shop.name, commands=["find", "update"], errorCode=10107):
+        with fail_command(
+            admin, app_name=shop.name, commands=["find", "update"], errorCode=NOT_WRITABLE_PRIMARY
+        ):
             time.sleep(1)
             assert not run.done()
         shop.produce(["new"])
@@ -250,7 +264,7 @@ def test_an_idle_consumer_survives_an_absent_primary(
     assert shop.effects == ["0", "1", "2", "new"]
 
 
-def test_a_broker_that_is_silent_for_a_while_costs_nothing(
+def test_consumer_survives_a_broker_outage(
     open_shop: Callable[..., Shop], own_kafka: Broker
 ) -> None:
     shop = open_shop(own_kafka)
@@ -266,26 +280,32 @@ def test_a_broker_that_is_silent_for_a_while_costs_nothing(
     assert shop.effects == ["0", "1", "2", "new"]
 
 
-def test_a_consumer_starts_while_the_primary_changes(shop: Shop, admin: RawClient) -> None:
+def test_consumer_starts_during_a_failover(shop: Shop, admin: RawClient) -> None:
     app = shop.app()
     shop.adding(app)
     shop.produce(range(3))
     shop.db.saferetry_records.drop()
     with fail_command(
-        admin, app_name=shop.name, commands=["createIndexes"], errorCode=10107, times=3
+        admin,
+        app_name=shop.name,
+        commands=["createIndexes"],
+        errorCode=NOT_WRITABLE_PRIMARY,
+        times=3,
     ):
         shop.consume(app)
     assert shop.effects == ["0", "1", "2"]
 
 
-def test_an_absent_primary_holds_up_an_assignment_and_does_not_end_the_run(
+def test_primary_outage_delays_an_assignment_without_stopping_the_run(
     shop: Shop, admin: RawClient
 ) -> None:
     app = shop.app(record_ms=500, retry_ms=200)
     shop.adding(app)
     shop.produce(range(3))
     with ExitStack() as stack:
-        with fail_command(admin, app_name=shop.name, commands=["find"], errorCode=10107):
+        with fail_command(
+            admin, app_name=shop.name, commands=["find"], errorCode=NOT_WRITABLE_PRIMARY
+        ):
             run = stack.enter_context(shop.running(app))
             time.sleep(4)
             assert not run.done()
@@ -293,14 +313,13 @@ def test_an_absent_primary_holds_up_an_assignment_and_does_not_end_the_run(
     assert shop.effects == ["0", "1", "2"]
 
 
-def test_a_handler_whose_work_has_not_begun_when_it_returns_is_refused(shop: Shop) -> None:
+def test_handler_that_returns_a_generator_is_rejected(shop: Shop) -> None:
     app = shop.app()
 
     @app.topic(shop.name)
-    def handle(_message: Any) -> Any:
-        return (
-            each for each in "steps"
-        )  # as of a generator or a coroutine function behind another decorator
+    def handle(_message) -> Any:
+        # Like a generator or coroutine function that is hidden behind another decorator.
+        return (step for step in "steps")
 
     shop.produce(range(3))
     with pytest.raises(ConfigurationError, match="handle returned a generator"):
@@ -308,55 +327,59 @@ def test_a_handler_whose_work_has_not_begun_when_it_returns_is_refused(shop: Sho
     assert not shop.progress
 
 
-def test_errors_of_the_servers_are_never_the_messages_failure(shop: Shop, admin: RawClient) -> None:
+def test_failure_to_store_the_offset_does_not_dead_letter_the_message(
+    shop: Shop, admin: RawClient
+) -> None:
     app = shop.app()
     shop.adding(app, dead_letters=shop.dead)
     shop.produce(range(3))
     with (
-        fail_command(
-            admin, app_name=shop.name, commands=["update"], errorCode=13
-        ),  # no right to write the progress
+        # The user lacks the privilege to write offsets.
+        fail_command(admin, app_name=shop.name, commands=["update"], errorCode=UNAUTHORIZED),
         pytest.raises((SafeRetryError, OperationFailure)),
     ):
         shop.run(app)
     assert shop.dead_letters(1, timeout=2) == []
 
 
-def test_what_is_polled_is_bounded_in_memory(open_shop: Callable[..., Shop]) -> None:
+def test_buffered_messages_use_bounded_memory(open_shop: Callable[..., Shop]) -> None:
     shop = open_shop()
     for _ in range(30):
         shop.produce(["x" * 900_000] * 10)
-    app, goes_on = shop.app(), threading.Event()
+    app = shop.app()
+    release = threading.Event()
 
     @app.topic(shop.name)
-    def wait(message: Any) -> None:
-        goes_on.wait(30)
+    def wait(message) -> None:
+        release.wait(30)
 
     before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     with shop.running(app):
         time.sleep(4)
         used = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
-        goes_on.set()
-    assert used < 200_000  # of 270,000 kB
+        release.set()
+    assert used < 200_000  # kB; the topic holds 270,000 kB
 
 
-def test_health_says_how_each_partition_is(shop: Shop) -> None:
-    app, has_begun, goes_on = shop.app(), threading.Event(), threading.Event()
+def test_health_reports_the_status_of_each_partition(shop: Shop) -> None:
+    app = shop.app()
+    started = threading.Event()
+    release = threading.Event()
     assert app.health() == []
 
     @app.topic(shop.name)
-    def wait(message: Any) -> None:
-        has_begun.set()
-        goes_on.wait(30)
+    def wait(message) -> None:
+        started.set()
+        release.wait(30)
         app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
 
     shop.produce(range(3))
     with shop.running(app):
-        assert has_begun.wait(20)
+        assert started.wait(20)
         eventually(lambda: app.health()[0]["lag"] > 0)
-        place = app.health()[0]
-        assert place["partition"] == f"{shop.name}/0"
-        assert place["at_work"] > 0
-        assert not place["rests"]
-        goes_on.set()
+        status = app.health()[0]
+        assert status["partition"] == f"{shop.name}/0"
+        assert status["at_work"] > 0
+        assert not status["rests"]
+        release.set()
         eventually(lambda: shop.progress == shop.produced)

@@ -1,4 +1,4 @@
-"""Progress is kept beside the data: what happens to the one happens to the other."""
+"""Offsets stored in MongoDB stay consistent with the data, across restores and other consumers."""
 
 from __future__ import annotations
 
@@ -23,53 +23,54 @@ def backup(shop: Shop) -> dict[str, list[Any]]:
     return {name: list(shop.db[name].find()) for name in shop.db.list_collection_names()}
 
 
-def restore(shop: Shop, kept: dict[str, list[Any]]) -> None:
-    """Put the database back as it was."""
+def restore(shop: Shop, snapshot: dict[str, list[Any]]) -> None:
+    """Atomically restore the handlers' writes and the offsets from a backup."""
 
-    def put_back(session: Any) -> None:
+    def replace_documents(session: Any) -> None:
         for name in ("effects", "saferetry_progress"):
             shop.db[name].delete_many({}, session=session)
-            shop.db[name].insert_many(kept[name], session=session)
+            shop.db[name].insert_many(snapshot[name], session=session)
 
     with shop.db.client.start_session() as session:
-        session.with_transaction(put_back)
+        session.with_transaction(replace_documents)
 
 
-@pytest.mark.parametrize(
-    ("together", "waiting"), [(1, 1_000), (20, 1_000), (1, 10)]
-)  # more are paused at the broker
-def test_a_backup_restored_while_a_consumer_runs_has_its_lost_effects_made_again(
+# With the small buffer, fetching is paused when the backup is restored.
+@pytest.mark.parametrize(("together", "buffer_size"), [(1, 1_000), (20, 1_000), (1, 10)])
+def test_running_consumer_reprocesses_messages_after_a_backup_is_restored(
     shop: Shop,
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
     together: int,
-    waiting: int,
+    buffer_size: int,
 ) -> None:
-    monkeypatch.setattr("saferetry._kafka.partition._MOST", waiting)
+    monkeypatch.setattr("saferetry._kafka.buffer._MAX_MESSAGES", buffer_size)
     app = shop.app()
     shop.adding(app, together=together)
     shop.produce(range(100))
     shop.consume(app)
-    kept = backup(shop)
+    snapshot = backup(shop)
     shop.produce(range(100, 300))
     with shop.running(app), caplog.at_level(logging.WARNING, "saferetry"):
         eventually(lambda: shop.progress[0] > 150, 30)
-        restore(shop, kept)
+        restore(shop, snapshot)
         shop.produce(range(300, 350))
         eventually(lambda: shop.progress == shop.produced, 30)
     assert shop.effects == [str(number) for number in range(350)]
     assert "went back" in caplog.text
 
 
-def test_a_worker_that_comes_late_leaves_alone_what_has_to_go_back() -> None:
-    given: list[Any] = [SimpleNamespace(together=1), SimpleNamespace(next=5), None, None, None]
-    partition = Partition(*given)
-    partition.messages.append("one that is not the next any more")
-    partition.back_to = 3  # by another worker, since this one has looked
-    partition.work()
+def test_worker_skips_a_partition_that_is_waiting_for_a_rewind() -> None:
+    topic = SimpleNamespace(max_batch_size=1)
+    store = SimpleNamespace(next_offset=5)
+    partition = Partition(topic, store, client=None, run_steps=None, dead_letters=None)
+    partition.buffer.append("a stale message, which would raise if it were processed")
+    # Another worker has requested the rewind since this one checked `has_work`.
+    partition.rewind_to = 3
+    partition.process()
 
 
-def test_progress_that_vanishes_while_a_consumer_runs_stops_it(shop: Shop) -> None:
+def test_consumer_stops_when_its_stored_offset_disappears(shop: Shop) -> None:
     app = shop.app()
     shop.adding(app)
     shop.produce(range(10))
@@ -81,14 +82,14 @@ def test_progress_that_vanishes_while_a_consumer_runs_stops_it(shop: Shop) -> No
     assert shop.effects == [str(number) for number in range(10)]
 
 
-def test_messages_for_which_nothing_is_written_are_not_seen_again_after_a_clean_restart(
+def test_messages_without_writes_are_not_redelivered_after_a_clean_restart(
     shop: Shop,
 ) -> None:
     seen = []
     app = shop.app()
 
     @app.topic(shop.name)
-    def mail(message: Any) -> None:
+    def mail(message) -> None:
         seen.append(message.offset())
         if message.offset() % 3 == 0:
             app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
@@ -101,41 +102,41 @@ def test_messages_for_which_nothing_is_written_are_not_seen_again_after_a_clean_
     assert shop.effects == [str(number) for number in range(0, 50, 3)]
 
 
-def test_a_rival_that_did_only_the_first_message_of_a_group_takes_none_of_the_others(
+def test_rest_of_a_batch_is_processed_when_a_concurrent_consumer_took_its_first_message(
     shop: Shop,
 ) -> None:
     shop.produce(range(10))
-    app, rivals = shop.app(), iter([shop.db])
+    app = shop.app()
+    competitors = iter([shop.db])
 
-    def do_the_first_message(database: Any) -> None:
+    def process_first_message(database: Any) -> None:
         with database.client.start_session() as session, session.start_transaction():
-            database.by_rival.insert_one({"value": "0"}, session=session)
+            database.by_competitor.insert_one({"value": "0"}, session=session)
             database.saferetry_progress.update_one(
                 {"next": 0}, {"$set": {"next": 1}}, session=session
             )
 
     @app.topic(shop.name, together=10)
-    def add(message: Any) -> None:
+    def add(message) -> None:
         app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
-        for database in rivals:
+        for database in competitors:
             with ThreadPoolExecutor(1) as pool:
-                pool.submit(do_the_first_message, database).result()
+                pool.submit(process_first_message, database).result()
 
     shop.consume(app)
     assert shop.effects == [str(number) for number in range(1, 10)]
 
 
-def test_a_rival_that_has_done_all_messages_meanwhile_leaves_none_to_a_consumer_that_does_not_know(
+def test_batch_is_discarded_when_a_concurrent_consumer_has_processed_it(
     shop: Shop,
 ) -> None:
     shop.produce(range(10))
     app = shop.app()
 
     @app.topic(shop.name, together=10)
-    def add(message: Any) -> None:
-        with ThreadPoolExecutor(
-            1
-        ) as pool:  # before the transaction's first statement: no conflict warns the consumer
+    def add(message) -> None:
+        # This precedes the transaction's first statement, so there is no write conflict.
+        with ThreadPoolExecutor(1) as pool:
             pool.submit(
                 shop.db.saferetry_progress.update_one, {"next": 0}, {"$set": {"next": 10}}
             ).result()
@@ -145,21 +146,21 @@ def test_a_rival_that_has_done_all_messages_meanwhile_leaves_none_to_a_consumer_
     assert shop.effects == []
 
 
-def test_what_is_kept_does_not_grow_with_the_messages(shop: Shop) -> None:
+def test_stored_state_does_not_grow_with_the_number_of_messages(shop: Shop) -> None:
     app = shop.app()
     shop.adding(app, together=100)
     shop.produce(range(10))
     shop.consume(app)
-    few = [encode(each) for each in shop.db.saferetry_progress.find()]
+    few = [encode(document) for document in shop.db.saferetry_progress.find()]
     shop.produce(range(300))
     shop.consume(app)
-    many = [encode(each) for each in shop.db.saferetry_progress.find()]
-    assert [len(each) for each in few] == [len(each) for each in many]
+    many = [encode(document) for document in shop.db.saferetry_progress.find()]
+    assert [len(document) for document in few] == [len(document) for document in many]
     assert decode(many[0])["next"] == 310
     assert shop.db.saferetry_records.count_documents({}) == 0
 
 
-def test_a_topic_made_anew_begins_at_its_first_message(shop: Shop) -> None:
+def test_recreated_topic_starts_at_its_first_message(shop: Shop) -> None:
     app = shop.app()
     shop.adding(app)
     shop.produce(range(10))
@@ -173,7 +174,7 @@ def test_a_topic_made_anew_begins_at_its_first_message(shop: Shop) -> None:
     assert shop.effects == [str(number) for number in range(15)]
 
 
-def test_gaps_between_offsets_are_no_lost_messages(shop: Shop) -> None:
+def test_offset_gaps_are_not_treated_as_lost_messages(shop: Shop) -> None:
     producer = Producer(
         {"bootstrap.servers": shop.kafka.address, "transactional.id": shop.name, "log_level": 0}
     )
@@ -181,7 +182,7 @@ def test_gaps_between_offsets_are_no_lost_messages(shop: Shop) -> None:
     for number in range(10):
         producer.begin_transaction()
         producer.produce(shop.name, str(number).encode(), partition=0)
-        producer.commit_transaction(10)  # leaves a mark of its own in the log
+        producer.commit_transaction(10)  # the commit marker takes up an offset
     app = shop.app()
     shop.adding(app, together=3)
     with shop.running(app):

@@ -1,0 +1,40 @@
+"""Blocking access to a sync or async MongoDB client from the consumer's threads."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from typing import Any, Protocol, TypeVar
+
+from saferetry import _driver
+from saferetry._steps import Steps, play, play_async
+
+T = TypeVar("T")
+
+
+class StepRunner(Protocol):
+    """A function that runs steps to completion while the calling thread waits."""
+
+    def __call__(self, steps: Steps[T], /) -> T:
+        """Run the steps and return their result."""
+
+
+def step_runner_for(client: Any) -> StepRunner:
+    """Return a function that runs steps wherever the client may be used.
+
+    That is the calling thread for a sync client, and the client's event loop for an async one. An
+    async client that has no loop yet gets one in a background thread.
+    """
+    if not _driver.is_async(client):
+        return play
+
+    loop = _driver.loop_of(client)
+    if loop is None:
+        # This loop is never stopped, because the client stays bound to it after the run.
+        loop = asyncio.new_event_loop()
+        threading.Thread(target=loop.run_forever, name="saferetry-loop", daemon=True).start()
+
+    def run_in_loop(steps: Steps[T]) -> T:
+        return asyncio.run_coroutine_threadsafe(play_async(steps), loop).result()
+
+    return run_in_loop

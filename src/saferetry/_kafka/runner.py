@@ -1,0 +1,145 @@
+"""The life cycle of one `App.run`: startup, worker threads, signals and shutdown."""
+
+from __future__ import annotations
+
+import contextlib
+import signal
+import threading
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from saferetry._kafka.blocking import step_runner_for
+from saferetry._kafka.config import KafkaConfig
+from saferetry._kafka.consumer import GroupConsumer
+from saferetry._kafka.offsets import offsets_collection
+from saferetry._kafka.partition import Partition
+from saferetry._kafka.retries import is_retryable, retry_until
+from saferetry._kafka.streak import FailureStreak
+from saferetry._kafka.topic import Topic
+from saferetry.records.entries import Entries
+
+_IDLE_WAIT = 0.05  # seconds after which an idle worker checks the partitions again
+
+
+class Runner:
+    """Consumes an app's topics: the calling thread polls, and worker threads run the handlers.
+
+    Args:
+        app: The app's name, which is also its consumer group.
+        client: The app's MongoDB client.
+        records: The app's idempotency records. Offsets are stored in the same database.
+        topics: The topics to consume.
+        kafka: "host:port", or librdkafka settings.
+        workers: The number of partitions that can be processed concurrently.
+
+    Raises:
+        ConfigurationError: `group.id` differs from the app's name.
+    """
+
+    def __init__(
+        self,
+        app: str,
+        client: Any,
+        records: Entries,
+        topics: Iterable[Topic],
+        kafka: str | Mapping[str, object],
+        workers: int,
+    ) -> None:
+        self._config = KafkaConfig(app, kafka)
+        self._client = client
+        self._records = records
+        self._topics = tuple(topics)
+        self._worker_count = workers
+        self._run_steps = step_runner_for(client)
+        self._collection = offsets_collection(client, records.database)
+        self._stopping = threading.Event()
+        self._consumer: GroupConsumer | None = None
+        self._error: BaseException | None = None
+
+    def run(self) -> None:
+        """Consume until `stop` is called, SIGTERM or SIGINT arrives, or any thread fails.
+
+        Raises:
+            SafeRetryError: The consumer cannot continue; the error says where, and what to do.
+        """
+        with self._stop_on_signals():
+            consumer = GroupConsumer(
+                self._config,
+                self._topics,
+                self._client,
+                self._collection,
+                self._run_steps,
+                self._stopping,
+            )
+            self._consumer = consumer
+            self._prepare_storage()
+            consumer.subscribe()
+            self._start_workers(consumer)
+            try:
+                consumer.poll_until_stopped()
+            except BaseException as exc:  # noqa: BLE001 - raised after the shutdown
+                is_interrupted_retry = self._stopping.is_set() and is_retryable(exc)
+                if not is_interrupted_retry:
+                    self._error = exc
+            self.stop()
+            consumer.close()
+        if self._error is not None:
+            raise self._error
+
+    def stop(self) -> None:
+        """Ask `run` to return, without waiting for it. Thread-safe."""
+        self._stopping.set()
+
+    def health(self) -> list[dict[str, object]]:
+        """Return the status of each assigned partition, for `App.health`. Thread-safe."""
+        if self._consumer is None:
+            return []
+        return [partition.health() for partition in self._consumer.partitions()]
+
+    @contextlib.contextmanager
+    def _stop_on_signals(self) -> Iterator[None]:
+        """Make SIGTERM and SIGINT call `stop`. Python allows this only in the main thread."""
+        with contextlib.ExitStack() as stack:
+            if threading.current_thread() is threading.main_thread():
+                for number in (signal.SIGTERM, signal.SIGINT):
+                    previous = signal.signal(number, lambda *_: self.stop())
+                    stack.callback(signal.signal, number, previous)
+            yield
+
+    def _prepare_storage(self) -> None:
+        """Set up the idempotency records, which also rejects standalones, and the streaks."""
+        retrying = retry_until(self._stopping, timeout=self._client._saferetry.record_ms / 1000)
+        retrying(lambda: self._run_steps(self._records.prepare()))
+        for topic in self._topics:
+            topic.failure_streak = FailureStreak(self._collection, self._config.app, topic.name)
+
+    def _start_workers(self, consumer: GroupConsumer) -> None:
+        for number in range(self._worker_count):
+            name = f"{self._config.app}-{number}"
+            threading.Thread(target=self._work, args=(consumer,), name=name, daemon=True).start()
+
+    def _work(self, consumer: GroupConsumer) -> None:
+        """Process one batch of each partition in turn, until the run stops."""
+        while not self._stopping.is_set():
+            consumer.messages_arrived.clear()
+            is_idle = True
+            for partition in consumer.partitions():
+                if self._try_process(partition):
+                    is_idle = False
+            if is_idle:
+                consumer.messages_arrived.wait(_IDLE_WAIT)
+
+    def _try_process(self, partition: Partition) -> bool:
+        """Process a partition if it has work and no other worker; return whether it did."""
+        if self._stopping.is_set() or not partition.has_work:
+            return False
+        if not partition.lock.acquire(blocking=False):
+            return False
+        try:
+            partition.process()
+        except BaseException as exc:  # noqa: BLE001 - even SystemExit must end the whole run
+            self._error = exc
+            self.stop()
+        finally:
+            partition.lock.release()
+        return True

@@ -1,0 +1,42 @@
+"""The count of a topic's consecutive failed messages, which `stop_after` limits.
+
+It is stored next to the offsets, in `saferetry_progress`:
+
+    {_id: {app, topic}, row: <number of consecutive failures>}
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from pymongo import ReturnDocument
+
+from saferetry._steps import Steps
+
+
+class FailureStreak:
+    """Counts a topic's consecutive failed messages across partitions, consumers and restarts."""
+
+    def __init__(self, collection: Any, app: str, topic: str) -> None:
+        self._collection = collection
+        self._id = {"app": app, "topic": topic}
+        # Saves a write for each successful batch. An earlier process may have left a streak.
+        self._needs_reset = True
+
+    def increment(self) -> Steps[int]:
+        """Count a failed message and return the new length of the streak."""
+        self._needs_reset = True
+        document: Mapping[str, int] = yield lambda: self._collection.find_one_and_update(
+            {"_id": self._id},
+            {"$inc": {"row": 1}},
+            upsert=True,
+            return_document=ReturnDocument.AFTER,
+        )
+        return document["row"]
+
+    def reset(self) -> Steps[None]:
+        """End the streak after a message has been processed successfully."""
+        if self._needs_reset:
+            yield lambda: self._collection.update_one({"_id": self._id}, {"$set": {"row": 0}})
+            self._needs_reset = False
