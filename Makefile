@@ -1,12 +1,12 @@
 # What a newcomer runs. Needs Python 3.11 to 3.14 and make; everything else is installed into $(VENV).
 #   make demo          real faults on a real mongod: what PyMongo does, what saferetry does
 #   make test          lint, types, layers, packages and all tests, on MongoDB 8.0; another series: MONGODB=7.0
-#   make pytest        the tests alone: PYTEST_ARGS=tests/client
+#   make pytest        the tests alone: PYTEST_ARGS=tests/retry
 #   make matrix        the tests on MongoDB 6.0, 7.0, 8.0 and 8.3: VERSIONS="7.0 8.3"
 #   make campaign      random handlers under random faults: SEED=7 RECORDS=4000 NODES=3 MONGODB=8.3 PYMONGO=4.17.0
 #   make campaign-long the same until 20,000 faults were seen, on each of VERSIONS and on three members of 8.0
-#   make mutants       saferetry with one rule taken out at a time: each must be noticed
-#   make soak          a million records through one client: nothing may grow: RECORDS=20000
+#   make mutants       mutation tests: removing any one safety rule must be detected
+#   make soak          a million calls through one client, checking for leaks: RECORDS=20000
 #   make driver-suite  the driver's own tests with our clients, half an hour: FILES="test/test_bulk.py"
 #   make suites        beanie's own tests with our clients: BEANIE=its-checkout, else git downloads it
 #   make bench         what it costs, as ratios to plain PyMongo

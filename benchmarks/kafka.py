@@ -22,7 +22,7 @@ from pymongo.database import Database
 import saferetry
 from saferetry import App
 from saferetry._demo.mongod import Mongod
-from tests.kafka.shop import QUICK
+from tests.kafka.shop import FAST_JOIN_SETTINGS
 from tests.support import random_name
 from tests.support.broker import Broker
 from tests.support.replica_set import ReplicaSet
@@ -61,7 +61,7 @@ def consume_with_pymongo(broker: str, uri: str, topic: str, count: int) -> float
         "auto.offset.reset": "earliest",
         "enable.auto.commit": False,
     }
-    consumer = Consumer({**settings, **QUICK})
+    consumer = Consumer({**settings, **FAST_JOIN_SETTINGS})
     consumer.subscribe([topic])
     processed = 0
     started = None
@@ -96,7 +96,7 @@ def consume_with_app(
         call_times.append(time.perf_counter())
         store(client.speed, received)
 
-    settings = {"bootstrap.servers": broker, **QUICK}
+    settings = {"bootstrap.servers": broker, **FAST_JOIN_SETTINGS}
     thread = threading.Thread(target=app.run, args=(settings,), kwargs={"workers": workers})
     thread.start()
     with pymongo.MongoClient(uri) as observer:

@@ -10,11 +10,11 @@ import pytest
 from pymongo.errors import OperationFailure, PyMongoError
 
 from saferetry import errors, events
-from saferetry._steps import jittered
+from saferetry._steps import backoff
 
 
 def emit_event(kind: events.Kind = "gave_up") -> None:
-    events.tell(kind, app=None, handler="insert", seconds=1.5, exc=OperationFailure("secret", 18))
+    events.emit(kind, app=None, handler="insert", seconds=1.5, exc=OperationFailure("secret", 18))
 
 
 def test_event_has_the_error_type_and_code_but_not_its_message(
@@ -68,7 +68,7 @@ def test_error_is_picklable_and_is_neither_a_pymongo_error_nor_a_value_error(
 
 def test_backoff_grows_exponentially_with_full_jitter() -> None:
     random.seed(49)
-    delays = [[jittered(attempt, 0.1, 1.0) for attempt in range(1, 9)] for _client in range(1_000)]
+    delays = [[backoff(attempt, 0.1, 1.0) for attempt in range(1, 9)] for _client in range(1_000)]
     for attempt, column in enumerate(zip(*delays, strict=True)):
         cap = min(0.1 * 2**attempt, 1.0)
         assert 0.95 * cap < max(column) <= cap

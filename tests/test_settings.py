@@ -54,7 +54,7 @@ def test_unknown_environment_variable_is_logged(
 ) -> None:
     monkeypatch.setenv("SAFERETRY_RETRYMS", "5000")
     Settings()
-    assert "SAFERETRY_RETRYMS is no setting" in caplog.text
+    assert "SAFERETRY_RETRYMS is not a setting" in caplog.text
 
 
 def test_disabling_works_even_if_other_variables_are_invalid(

@@ -1,40 +1,40 @@
-"""What may wait, written once for threads and for asyncio.
+"""Blocking logic written once for the sync and the async client.
 
-A generator yields what may wait: a call (a function without arguments), or `Pause(seconds)`. `play` makes the calls in
-this thread, `play_async` awaits them; both hand back the result, or throw the error, where the generator stands.
+A generator yields each step that may block: a function without arguments, or `Sleep(seconds)`.
+`run` calls the steps and `run_async` awaits them. Both send the result back into the generator, or
+throw the exception into it. Read `yield f` as `await f()`, and `yield from g()` as `await g()`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-import threading
 import time
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
+Steps = Generator[Callable[[], Any], Any, T]
+
+# The event loop keeps only weak references to its tasks.
+_shielded_tasks = set[asyncio.Task[Any]]()
 
 
 @dataclass(frozen=True, slots=True)
-class Pause:
-    """Wait for some seconds."""
+class Sleep:
+    """A step that waits. `Sleep(0)` lets other tasks run, and does nothing in a thread."""
 
     seconds: float
 
     def __call__(self) -> None:
-        """Wait in this thread."""
-        if self.seconds:  # 0 is for tasks: it lets others begin
+        """Block this thread."""
+        if self.seconds:
             time.sleep(self.seconds)
 
 
-Steps = Generator[Callable[[], Any], Any, T]
-_apart = set[asyncio.Task[Any]]()  # asyncio itself may forget a task that nobody waits for
-
-
-def play(steps: Steps[T]) -> T:
-    """Make the steps in this thread."""
+def run(steps: Steps[T]) -> T:
+    """Run the steps in this thread."""
     try:
         step = next(steps)
         while True:
@@ -45,18 +45,18 @@ def play(steps: Steps[T]) -> T:
             else:
                 step = steps.send(result)
     except StopIteration as stop:
-        return stop.value  # type: ignore[no-any-return]
+        return cast("T", stop.value)
     finally:
-        steps.close()  # a signal may have struck between two steps
+        steps.close()  # a signal handler may have raised between two steps
 
 
-async def play_async(steps: Steps[T]) -> T:
-    """Make the steps in this task."""
+async def run_async(steps: Steps[T]) -> T:
+    """Run the steps in this task."""
     try:
         step = next(steps)
         while True:
             try:
-                result = asyncio.sleep(step.seconds) if isinstance(step, Pause) else step()
+                result = asyncio.sleep(step.seconds) if isinstance(step, Sleep) else step()
                 if inspect.isawaitable(result):
                     result = await result
             except BaseException as exc:  # noqa: BLE001 - the generator decides
@@ -64,33 +64,37 @@ async def play_async(steps: Steps[T]) -> T:
             else:
                 step = steps.send(result)
     except StopIteration as stop:
-        return stop.value  # type: ignore[no-any-return]
+        return cast("T", stop.value)
     finally:
-        steps.close()  # a signal may have struck between two steps
+        steps.close()  # a signal handler may have raised between two steps
 
 
-async def play_apart(steps: Steps[T]) -> T:
-    """Make the steps in a task of their own: they go on where this one is cancelled, as anyio does it at each `await`."""
-    task = asyncio.ensure_future(play_async(steps))
-    _apart.add(task)
-    task.add_done_callback(_apart.discard)
+async def run_shielded(steps: Steps[T]) -> T:
+    """Run the steps in a new task that survives the cancellation of this one.
+
+    Clean-up needs this under anyio, which cancels again at every `await`.
+    """
+    task = asyncio.ensure_future(run_async(steps))
+    _shielded_tasks.add(task)
+    task.add_done_callback(_shielded_tasks.discard)
     return await asyncio.shield(task)
 
 
 def current_task() -> asyncio.Task[Any] | None:
-    """Return the task that this code runs in; None in a thread without asyncio."""
+    """Return the running task, or None in a thread without an event loop."""
     return asyncio.current_task() if asyncio._get_running_loop() else None
 
 
-def this_place() -> object:
-    """Return what tells this thread or task from others."""
-    return current_task() or threading.get_ident()
+def backoff(attempt: int, initial: float = 0.001, maximum: float = 0.5) -> float:
+    """Return a delay in seconds: exponential backoff with full jitter.
 
+    Args:
+        attempt: the number of the attempt that failed, from 1.
+        initial: the upper bound of the first delay. It doubles with each attempt.
+        maximum: the largest upper bound.
+    """
+    import tenacity  # noqa: PLC0415 - not needed until the first failure
 
-def jittered(attempt: int, first: float, longest: float) -> float:
-    """Return a random wait in seconds between 0 and `first`, doubled with each attempt (from 1) up to `longest`."""
-    import tenacity  # noqa: PLC0415 - needed at the first failure only
-
-    state = tenacity.RetryCallState(retry_object=None, fn=None, args=(), kwargs={})  # type: ignore[arg-type]
+    state = tenacity.RetryCallState(tenacity.Retrying(), fn=None, args=(), kwargs={})
     state.attempt_number = attempt
-    return tenacity.wait_random_exponential(multiplier=first, max=longest)(state)
+    return tenacity.wait_random_exponential(multiplier=initial, max=maximum)(state)

@@ -1,4 +1,4 @@
-"""Checks of what users give, each with one clear error."""
+"""Validation of user input and optional dependencies."""
 
 from __future__ import annotations
 
@@ -8,25 +8,26 @@ from contextlib import contextmanager
 from saferetry.errors import ConfigurationError
 
 
-def require(is_usable: object, text: str) -> None:
-    """Raise a `ConfigurationError` with this text, unless something is usable."""
-    if not is_usable:
-        raise ConfigurationError(text)
+def require(condition: object, message: str) -> None:
+    """Raise a `ConfigurationError` with this message unless the condition is true."""
+    if not condition:
+        raise ConfigurationError(message)
 
 
-def is_count(value: object) -> bool:
-    """Tell whether a value is a whole number from 1."""
+def is_positive_int(value: object) -> bool:
+    """Return whether the value is an integer of at least 1, and not a bool."""
     return isinstance(value, int) and value >= 1 and value is not True
 
 
 def install_hint(name: str) -> str:
-    """Say how to install an extra. saferetry is not on PyPI, where its name could belong to somebody else's package."""
+    """Return instructions for installing an extra."""
+    # saferetry is not on PyPI, where its name could belong to somebody else's package.
     return f"run `pip install '.[{name}]'` in a clone of saferetry"
 
 
 @contextmanager
 def extra(name: str) -> Iterator[None]:
-    """Name the extra to install where an import in this context fails."""
+    """Turn a failed import into a `ConfigurationError` that names the extra to install."""
     try:
         yield
     except ModuleNotFoundError as exc:

@@ -1,14 +1,14 @@
-"""What saferetry itself raises; every other error is the driver's or the handler's own, unchanged."""
+"""The errors that saferetry raises. Those of the driver and of handlers pass through unchanged."""
 
 from __future__ import annotations
 
 
 class SafeRetryError(Exception):
-    """Base of all errors of saferetry. None is a `ValueError` or a `PyMongoError`: handlers catch those."""
+    """Base class. It is neither a `ValueError` nor a `PyMongoError`, which handlers often catch."""
 
 
 class ConfigurationError(SafeRetryError):
-    """A setting, an argument or a decorated function cannot work; the message names it and says what to do."""
+    """A setting, an argument or a decorated function is invalid. The message gives the remedy."""
 
 
 class DriverMismatchError(SafeRetryError):
@@ -16,12 +16,12 @@ class DriverMismatchError(SafeRetryError):
 
 
 class RetryRefusedError(SafeRetryError):
-    """A multi-document write would have been repeated although its first run may have taken effect. Nothing was sent."""
+    """A multi-document write was retried although it may have taken effect. Nothing was sent."""
 
 
 class KeyReusedError(SafeRetryError):
-    """A key was used for different work than before: other arguments under the same key. The handler did not run."""
+    """An idempotency key was reused for different work. The handler did not run."""
 
 
 class RefusedInRecordError(SafeRetryError):
-    """An operation cannot be part of the record's transaction. It was not sent, and the record is not committed."""
+    """An operation cannot join the handler's transaction. Nothing was sent or committed."""

@@ -1,4 +1,4 @@
-"""What happened: one frozen object for each thing, for metrics and alerts, whatever the log level."""
+"""Events for metrics and alerts. Listeners get all of them, whatever the log level."""
 
 from __future__ import annotations
 
@@ -12,10 +12,14 @@ from typing import Literal
 
 from pymongo.errors import OperationFailure
 
+__all__ = ["Callback", "Event", "Kind", "listen"]
+
 Kind = Literal[
     "resent", "gave_up", "refused", "again", "skipped", "done", "failed", "paused", "stopped"
 ]
-_HARMLESS = {
+
+# All other kinds are warnings.
+_LOG_LEVELS = {
     "resent": logging.INFO,
     "again": logging.INFO,
     "skipped": logging.DEBUG,
@@ -26,17 +30,18 @@ _log = logging.getLogger("saferetry")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Event:
-    """One thing that happened. It never holds documents, filters, keys or credentials.
+    """Something that happened. It never contains documents, filters, keys or credentials.
 
     Attributes:
-        kind: "resent" (a write or read was retried after PyMongo had given up), "gave_up" (its error left), "refused"
-            (a write that would add up), "again" (a record's handler runs once more), "skipped" (the record was done
-            before), "done", "failed", "paused" (a partition rests), "stopped" (a consumer ended).
-        app: the app's name, or None for a call outside a record.
-        handler: the handler's name, or the operation's ("insert") outside a record.
-        seconds: since the call or the record began.
+        kind: for an operation, "resent" (retried after PyMongo gave up), "gave_up" or "refused"
+            (an unsafe application retry). For a handler, "again" (another attempt), "skipped"
+            (completed earlier), "done" or "failed". For Kafka, "paused" (a partition backs off) or
+            "stopped" (the consumer ended with an error).
+        app: the app's name, or None outside a handler.
+        handler: the handler's name, or outside a handler the operation's, such as "insert".
+        seconds: the time since the operation or the handler's call began.
         code: the server's error code, if there is one.
-        error: the type of the error, e.g. "NetworkTimeout".
+        error: the type of the error, such as "NetworkTimeout".
     """
 
     kind: Kind
@@ -49,16 +54,16 @@ class Event:
 
 Callback = Callable[[Event], object]
 _listeners: set[Callback] = set()
-_is_quiet: ContextVar[bool] = ContextVar("saferetry_is_quiet", default=False)
+_is_suppressed: ContextVar[bool] = ContextVar("saferetry_events_suppressed", default=False)
 
 
 def listen(callback: Callback) -> Callable[[], None]:
-    """Call `callback` with each event from now on, in the thread or task in which it happens.
+    """Call `callback` with each event from now on, in the thread or task where it happens.
 
-    It should return soon. Whatever it raises is logged and changes nothing.
+    The callback should return quickly. Its exceptions are logged and otherwise ignored.
 
     Returns:
-        A function that ends it.
+        A function that removes the listener.
 
     Example:
         stop = events.listen(lambda event: counter.labels(event.kind).inc())
@@ -67,7 +72,7 @@ def listen(callback: Callback) -> Callable[[], None]:
     return partial(_listeners.discard, callback)
 
 
-def tell(
+def emit(
     kind: Kind,
     *,
     app: str | None,
@@ -75,32 +80,29 @@ def tell(
     seconds: float,
     exc: BaseException | None = None,
 ) -> None:
-    """Log an event and hand it to those who listen; but not those of a listener, or of a log in MongoDB, that writes itself."""
-    if not _is_quiet.get():
-        with quietly():
-            _tell(kind, app, handler, seconds, exc)
-
-
-@contextmanager
-def quietly() -> Iterator[None]:
-    """Tell nothing of what happens in this context."""
-    token = _is_quiet.set(True)
-    try:
-        yield
-    finally:
-        _is_quiet.reset(token)
-
-
-def _tell(
-    kind: Kind, app: str | None, handler: str | None, seconds: float, exc: BaseException | None
-) -> None:
+    """Log an event and pass it to the listeners. For saferetry's own use."""
+    if _is_suppressed.get():
+        return
     code = exc.code if isinstance(exc, OperationFailure) else None
     error = None if exc is None else type(exc).__name__
     event = Event(kind=kind, app=app, handler=handler, seconds=seconds, code=code, error=error)
-    who, why = handler or app, (f": {error}" if error else "") + (f" {code}" if code else "")
-    _log.log(_HARMLESS.get(kind, logging.WARNING), "%s: %s after %.3f s%s", who, kind, seconds, why)
-    for listener in tuple(_listeners):
-        try:
-            listener(event)
-        except Exception:  # noqa: BLE001 - a metric must not fail a write
-            _log.exception("a listener of saferetry's events failed")
+    cause = (f": {error}" if error else "") + (f" {code}" if code else "")
+    # A listener or log handler that writes to MongoDB must not cause further events.
+    with suppressed():
+        level = _LOG_LEVELS.get(kind, logging.WARNING)
+        _log.log(level, "%s: %s after %.3f s%s", handler or app, kind, seconds, cause)
+        for listener in tuple(_listeners):
+            try:
+                listener(event)
+            except Exception:  # noqa: BLE001 - a metric must not fail a write
+                _log.exception("a listener of saferetry's events failed")
+
+
+@contextmanager
+def suppressed() -> Iterator[None]:
+    """Emit no events within this block. For saferetry's own use."""
+    token = _is_suppressed.set(True)
+    try:
+        yield
+    finally:
+        _is_suppressed.reset(token)

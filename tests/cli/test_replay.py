@@ -8,11 +8,11 @@ from pymongo.write_concern import WriteConcern
 from saferetry.errors import SafeRetryError
 from tests.cli.runner import run_cli
 from tests.kafka.conftest import kafka, open_shop, shop
-from tests.kafka.test_start import OURS, TOOL, faithful, say
+from tests.kafka.test_start import OUR_METADATA, TOOL_METADATA, commit_offset, mock_shop
 from tests.support import eventually
 from tests.support.driving import short_heartbeats
 
-__all__ = ["faithful", "kafka", "open_shop", "shop", "short_heartbeats"]
+__all__ = ["kafka", "mock_shop", "open_shop", "shop", "short_heartbeats"]
 
 
 def replay(shop, mongod, *options, command="", answer=""):
@@ -26,7 +26,7 @@ def replay(shop, mongod, *options, command="", answer=""):
 def test_consumer_reprocesses_from_the_requested_offset(shop, mongod, start, first):
     shop.produce(range(5))
     app = shop.app()
-    shop.adding(app)
+    shop.add_insert_handler(app)
     shop.consume(app)
     result = replay(shop, mongod, "--from", start, answer="y\n")
     assert f"About {5 - first} messages will be reprocessed and 0 skipped" in result.output
@@ -39,9 +39,9 @@ def test_consumer_reprocesses_from_the_requested_offset(shop, mongod, start, fir
 def test_running_consumer_is_rewound(shop, mongod, already_consumed):
     shop.produce(range(5))
     if already_consumed:
-        say(shop, already_consumed, TOOL)
+        commit_offset(shop, already_consumed, TOOL_METADATA)
     app = shop.app()
-    shop.adding(app)
+    shop.add_insert_handler(app)
     with shop.running(app):
         eventually(lambda: app.health() and len(shop.effects) == 5 - already_consumed)
         assert "About 2 messages" in replay(shop, mongod, "--from", "3", "--yes").output
@@ -50,25 +50,25 @@ def test_running_consumer_is_rewound(shop, mongod, already_consumed):
     assert shop.effects == [*"01234"[already_consumed:], *"345"]
 
 
-def test_existing_consumer_group_can_be_rewound_before_the_app_first_starts(faithful, mongod):
-    say(faithful, 6, TOOL)
-    result = replay(faithful, mongod, "--from", "2", "--partition", "0", "--yes")
+def test_existing_consumer_group_can_be_rewound_before_the_app_first_starts(mock_shop, mongod):
+    commit_offset(mock_shop, 6, TOOL_METADATA)
+    result = replay(mock_shop, mongod, "--from", "2", "--partition", "0", "--yes")
     assert "About 4 messages" in result.output
-    app = faithful.app()
-    faithful.adding(app)
-    faithful.consume(app)
-    assert faithful.effects == [*"23456789"]
+    app = mock_shop.app()
+    mock_shop.add_insert_handler(app)
+    mock_shop.consume(app)
+    assert mock_shop.effects == [*"23456789"]
 
 
-def test_messages_can_be_skipped_in_one_partition(faithful, mongod):
-    app = faithful.app()
-    faithful.adding(app)
-    faithful.consume(app)
-    faithful.produce("abc")
-    result = replay(faithful, mongod, "--from", "12", "--partition", "0", "--yes")
+def test_messages_can_be_skipped_in_one_partition(mock_shop, mongod):
+    app = mock_shop.app()
+    mock_shop.add_insert_handler(app)
+    mock_shop.consume(app)
+    mock_shop.produce("abc")
+    result = replay(mock_shop, mongod, "--from", "12", "--partition", "0", "--yes")
     assert "and 2 skipped" in result.output
-    faithful.consume(app)
-    assert faithful.effects == [*"0123456789", "c"]
+    mock_shop.consume(app)
+    assert mock_shop.effects == [*"0123456789", "c"]
 
 
 @pytest.mark.parametrize(
@@ -84,11 +84,11 @@ def test_messages_can_be_skipped_in_one_partition(faithful, mongod):
 def test_nothing_changes_without_a_valid_target_and_confirmation(shop, mongod, options):
     shop.produce(range(2))
     app = shop.app()
-    shop.adding(app)
+    shop.add_insert_handler(app)
     shop.consume(app)
     result = replay(shop, mongod, *options, answer="n\n")
     assert "--partition" in options or "next 2, committed 2, earliest 0" in result.output
-    assert shop.progress == {0: 2}
+    assert shop.stored_offsets == {0: 2}
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ def test_nothing_changes_without_a_valid_target_and_confirmation(shop, mongod, o
 def test_unknown_app_topic_or_partition_is_reported(shop, mongod, command, message):
     shop.produce(range(2))
     app = shop.app()
-    shop.adding(app)
+    shop.add_insert_handler(app)
     shop.consume(app)
     options = ["--from", "earliest", "--yes"]
     if not command:
@@ -115,7 +115,7 @@ def test_unknown_app_topic_or_partition_is_reported(shop, mongod, command, messa
 def test_pending_dead_letter_does_not_override_the_requested_offset(shop, mongod):
     shop.produce(range(5))
     app = shop.app()
-    shop.adding(app, dead_letters=shop.dead)
+    shop.add_insert_handler(app, dead_letters=shop.dead)
     shop.consume(app)
     progress = shop.db.get_collection("saferetry_progress", write_concern=WriteConcern("majority"))
     progress.update_one({}, {"$set": {"dead": 3}})
@@ -124,13 +124,13 @@ def test_pending_dead_letter_does_not_override_the_requested_offset(shop, mongod
     assert shop.effects == [*"01234", *"1234"]
 
 
-def test_command_suggested_by_the_error_recovers_lost_offsets(faithful, mongod):
-    say(faithful, 6, OURS)
-    app = faithful.app()
-    faithful.adding(app)
+def test_command_suggested_by_the_error_recovers_lost_offsets(mock_shop, mongod):
+    commit_offset(mock_shop, 6, OUR_METADATA)
+    app = mock_shop.app()
+    mock_shop.add_insert_handler(app)
     with pytest.raises(SafeRetryError) as caught:
-        faithful.run(app)
+        mock_shop.run(app)
     (command,) = re.findall("`(saferetry replay .*?)`", str(caught.value))
-    assert replay(faithful, mongod, "--from", "committed", "--yes", command=command).exit_code == 0
-    faithful.consume(app)
-    assert faithful.effects == [*"6789"]
+    assert replay(mock_shop, mongod, "--from", "committed", "--yes", command=command).exit_code == 0
+    mock_shop.consume(app)
+    assert mock_shop.effects == [*"6789"]

@@ -6,7 +6,7 @@ import pytest
 from pymongo import MongoClient
 from pymongo.errors import AutoReconnect, NetworkTimeout
 
-from tests.support import CommandLog, Mongod, Proxy, Strike, eventually
+from tests.support import CommandLog, Fault, Mongod, Proxy, eventually
 
 
 def connect(proxy, log=None, **options):
@@ -71,7 +71,7 @@ def test_commands_are_selected_by_name_content_and_position(proxy, admin, databa
 def test_script_chooses_the_fault_for_each_command(proxy, admin, database_name):
     scripted = proxy()
     scripted.follow(
-        lambda command, frame: Strike("close") if command == "insert" and b"lost" in frame else None
+        lambda command, frame: Fault("close") if command == "insert" and b"lost" in frame else None
     )
     with connect(scripted, retryWrites=False) as client:
         client[database_name].c.insert_one({"how": "kept"})

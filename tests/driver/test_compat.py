@@ -2,16 +2,16 @@
 
 import pytest
 
-from saferetry import _driver
+from saferetry._driver import compat
 from saferetry.errors import DriverMismatchError
 
 
 def test_missing_driver_attribute_is_reported_with_the_pymongo_version(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setitem(_driver._OF_BOTH, "common:BaseObject", "_not_there")
+    monkeypatch.setitem(compat._SHARED_NAMES, "common:BaseObject", "_not_there")
     with pytest.raises(
         DriverMismatchError,
         match=r"PyMongo 4\.\d+\.\d+ lacks .*BaseObject\._not_there.*install PyMongo",
     ):
-        _driver.check_driver()
+        compat.check_driver()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from saferetry._driver import forget
+from saferetry._driver.session import mark_dirty
 from tests.support.driving import done
 
 
@@ -13,13 +13,13 @@ async def test_session_is_reused_unless_marked_dirty_while_open(store, when):
     orders = store.orders()
     session = orders.database.client.start_session()
     if when == "before its first command":
-        forget(session)
+        mark_dirty(session)
     await done(orders.insert_one({}, session=session))
     if when == "after its first command":
-        forget(session)
+        mark_dirty(session)
     await done(session.end_session())
     if when == "after its end":
-        forget(session)
+        mark_dirty(session)
     await done(orders.insert_one({}))
     first, second = store.log.commands("insert")
     assert (first["lsid"] == second["lsid"]) == (when in ("after its end", "never"))
@@ -33,7 +33,7 @@ async def test_session_marked_dirty_and_then_killed_is_not_reused(store):
     orders = store.orders()
     await done(orders.insert_one({}))
     session = orders.database.client.start_session()
-    forget(session)
+    mark_dirty(session)
     killed = session.session_id
     store.admin.admin.command("killSessions", [killed])
     await done(session.end_session())

@@ -52,7 +52,7 @@ USAGE_ERRORS: dict[str, tuple[Callable[[Any], Any], str]] = {
     "no database": (lambda app: App("a", MongoClient("127.0.0.1", connect=False)), "database="),
     "unknown key": (
         lambda app: app.once(key="order")(plain_function),
-        r"'order', which is no parameter of it \(key\)",
+        r"'order', which is not a parameter \(key\)",
     ),
     "unknown same": (
         lambda app: app.once(key="key", same=("order",))(plain_function),
@@ -65,7 +65,7 @@ USAGE_ERRORS: dict[str, tuple[Callable[[Any], Any], str]] = {
     ),
     "retry_on": (
         lambda app: app.once(key="key", retry_on=ValueError())(plain_function),
-        "types of exceptions",
+        "exception types",
     ),
     "on_failure": (
         lambda app: app.once(key="key", on_failure=coroutine_function)(plain_function),
@@ -75,10 +75,10 @@ USAGE_ERRORS: dict[str, tuple[Callable[[Any], Any], str]] = {
         lambda app: app.once(key="key")(coroutine_function),
         "needs an AsyncMongoClient",
     ),
-    "no key": (lambda app: app.once()(plain_function)("k"), "has no key"),
+    "no key": (lambda app: app.once()(plain_function)("k"), "has no idempotency key"),
     "a float key": (
         lambda app: app.once(key="key")(plain_function)(1.5),
-        "a key must be .* not float",
+        "an idempotency key must be .* not float",
     ),
     "no client": (lambda app: App("a").once(key="key")(plain_function)("k"), "set app.client"),
     "an iterator": (
@@ -87,7 +87,7 @@ USAGE_ERRORS: dict[str, tuple[Callable[[Any], Any], str]] = {
     ),
     "an empty key": (
         lambda app: app.once(key="key")(plain_function)(b""),
-        "a key must be .* not empty",
+        "an idempotency key must be .* not empty",
     ),
     "a key function without parameters": (
         lambda app: app.once(key=lambda: "k")(plain_function),
@@ -103,7 +103,7 @@ USAGE_ERRORS: dict[str, tuple[Callable[[Any], Any], str]] = {
     ),
     "a batch size of zero": (
         lambda app: app.topic("orders", together=0),
-        "together is a whole number from 1, not 0",
+        "together must be a positive integer, not 0",
     ),
     "dead letters to the source topic": (
         lambda app: app.topic("orders", dead_letters="orders"),
@@ -111,7 +111,7 @@ USAGE_ERRORS: dict[str, tuple[Callable[[Any], Any], str]] = {
     ),
     "no worker": (
         lambda app: app.run("kafka:9092", workers=0),
-        "workers is a whole number from 1, not 0",
+        "workers must be a positive integer, not 0",
     ),
     "a dict of settings": (
         lambda app: MongoClient(URI, saferetry={"retry_ms": 5}),

@@ -33,7 +33,7 @@ from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
 from saferetry._demo.mongod import Mongod
-from saferetry._demo.proxy import Proxy, Strike
+from saferetry._demo.proxy import Fault, Proxy
 from tests.kafka.worker import MODES, Job
 from tests.support import random_name
 from tests.support.broker import Broker
@@ -165,7 +165,7 @@ class ChaosRun:
                 self._kafka.produce_many(self._name, [b"order"] * count, partition=partition)
             time.sleep(seconds / parts)
 
-    def _choose_network_fault(self, name: str, frame: bytes) -> Strike | None:
+    def _choose_network_fault(self, name: str, frame: bytes) -> Fault | None:
         """Lose replies in occasional bursts, since PyMongo's own retry hides a single loss."""
         now = time.monotonic()
         loss_rate = 0.5 if now - self._last_loss_at < 0.05 else 0.004
@@ -174,7 +174,7 @@ class ChaosRun:
         elif name == "replSetStepDown" or self._random.random() > loss_rate:
             return None
         self._last_loss_at = now
-        return Strike("close", on_hit=lambda: self.outcome.faults.update(["lost replies"]))
+        return Fault("close", on_hit=lambda: self.outcome.faults.update(["lost replies"]))
 
     # Consumers
 

@@ -18,7 +18,7 @@ from tests.support import eventually, random_name
 from tests.support.broker import Broker
 
 # With these settings, a consumer joins its group within a second.
-QUICK = {
+FAST_JOIN_SETTINGS = {
     "session.timeout.ms": 2_000,
     "heartbeat.interval.ms": 500,
     "log_level": 0,
@@ -64,7 +64,7 @@ class Shop:
         )
         return App(self.name, self._clients[-1], database=self.db.name)
 
-    def adding(self, app: App, **options: Any) -> Any:
+    def add_insert_handler(self, app: App, **options: Any) -> Any:
         """Register a handler that inserts each message's value into `effects`."""
 
         @app.topic(self.name, **options)
@@ -76,7 +76,10 @@ class Shop:
     def run(self, app: App, **options: Any) -> None:
         """Run an app in this thread until it stops."""
         workers = options.pop("workers", 1)
-        app.run({"bootstrap.servers": self.kafka.address, **QUICK, **options}, workers=workers)
+        app.run(
+            {"bootstrap.servers": self.kafka.address, **FAST_JOIN_SETTINGS, **options},
+            workers=workers,
+        )
 
     @contextmanager
     def running(self, app: App, **options: Any) -> Iterator[Future[None]]:
@@ -92,10 +95,10 @@ class Shop:
     def consume(self, app: App, timeout: float = 30.0, **options: Any) -> None:
         """Run an app until all produced messages have been processed."""
         with self.running(app, **options) as run:
-            eventually(lambda: run.done() or self.progress == self.produced, timeout)
+            eventually(lambda: run.done() or self.stored_offsets == self.produced, timeout)
 
     @property
-    def progress(self) -> Mapping[int, int]:
+    def stored_offsets(self) -> Mapping[int, int]:
         """The stored offset of each partition that has advanced beyond 0."""
         return {
             document["_id"]["partition"]: document["next"]

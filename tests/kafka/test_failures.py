@@ -99,13 +99,13 @@ def test_running_consumer_sends_the_pending_dead_letter_of_a_restored_backup(
 ) -> None:
     shop.produce(range(5))
     app = shop.app()
-    shop.adding(app, dead_letters=shop.dead)
+    shop.add_insert_handler(app, dead_letters=shop.dead)
     with shop.running(app):
-        eventually(lambda: shop.progress == shop.produced)
+        eventually(lambda: shop.stored_offsets == shop.produced)
         # Simulate a restored backup.
         shop.db.saferetry_progress.update_one({"next": 5}, {"$set": {"next": 3, "dead": 2}})
         shop.produce([5])
-        eventually(lambda: shop.progress == shop.produced)
+        eventually(lambda: shop.stored_offsets == shop.produced)
     assert shop.effects == [*"01234", *"345"]
     assert values(shop.dead_letters(1)) == ["2"]
 
@@ -148,7 +148,7 @@ def test_bad_deployment_dead_letters_only_nine_messages_across_restarts(
             shop.run(app)
     assert len(shop.dead_letters(10, timeout=2)) == 9
     app = shop.app()  # the next deployment is a good one
-    shop.adding(app)
+    shop.add_insert_handler(app)
     shop.consume(app)
     assert len(shop.effects) == 15 * partitions - 9
 

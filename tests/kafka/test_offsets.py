@@ -46,16 +46,16 @@ def test_running_consumer_reprocesses_messages_after_a_backup_is_restored(
 ) -> None:
     monkeypatch.setattr("saferetry._kafka.buffer._MAX_MESSAGES", buffer_size)
     app = shop.app()
-    shop.adding(app, together=together)
+    shop.add_insert_handler(app, together=together)
     shop.produce(range(100))
     shop.consume(app)
     snapshot = backup(shop)
     shop.produce(range(100, 300))
     with shop.running(app), caplog.at_level(logging.WARNING, "saferetry"):
-        eventually(lambda: shop.progress[0] > 150, 30)
+        eventually(lambda: shop.stored_offsets[0] > 150, 30)
         restore(shop, snapshot)
         shop.produce(range(300, 350))
-        eventually(lambda: shop.progress == shop.produced, 30)
+        eventually(lambda: shop.stored_offsets == shop.produced, 30)
     assert shop.effects == [str(number) for number in range(350)]
     assert "went back" in caplog.text
 
@@ -72,10 +72,10 @@ def test_worker_skips_a_partition_that_is_waiting_for_a_rewind() -> None:
 
 def test_consumer_stops_when_its_stored_offset_disappears(shop: Shop) -> None:
     app = shop.app()
-    shop.adding(app)
+    shop.add_insert_handler(app)
     shop.produce(range(10))
     with pytest.raises(SafeRetryError, match="replay"), shop.running(app) as run:
-        eventually(lambda: shop.progress == shop.produced)
+        eventually(lambda: shop.stored_offsets == shop.produced)
         shop.db.saferetry_progress.drop()
         shop.produce(["new"])
         eventually(run.done)
@@ -148,7 +148,7 @@ def test_batch_is_discarded_when_a_concurrent_consumer_has_processed_it(
 
 def test_stored_state_does_not_grow_with_the_number_of_messages(shop: Shop) -> None:
     app = shop.app()
-    shop.adding(app, together=100)
+    shop.add_insert_handler(app, together=100)
     shop.produce(range(10))
     shop.consume(app)
     few = [encode(document) for document in shop.db.saferetry_progress.find()]
@@ -162,7 +162,7 @@ def test_stored_state_does_not_grow_with_the_number_of_messages(shop: Shop) -> N
 
 def test_recreated_topic_starts_at_its_first_message(shop: Shop) -> None:
     app = shop.app()
-    shop.adding(app)
+    shop.add_insert_handler(app)
     shop.produce(range(10))
     shop.consume(app)
     admin = AdminClient({"bootstrap.servers": shop.kafka.address, "log_level": 0})
@@ -184,7 +184,7 @@ def test_offset_gaps_are_not_treated_as_lost_messages(shop: Shop) -> None:
         producer.produce(shop.name, str(number).encode(), partition=0)
         producer.commit_transaction(10)  # the commit marker takes up an offset
     app = shop.app()
-    shop.adding(app, together=3)
+    shop.add_insert_handler(app, together=3)
     with shop.running(app):
-        eventually(lambda: shop.progress == {0: 19})
+        eventually(lambda: shop.stored_offsets == {0: 19})
     assert shop.effects == [str(number) for number in range(10)]

@@ -10,7 +10,7 @@ from aiokafka import AIOKafkaConsumer
 from faststream.kafka import KafkaBroker, KafkaMessage
 
 import saferetry
-from saferetry.handlers import message_of
+from saferetry._identity.messages import message_of
 from tests.kafka.shop import Shop
 
 

@@ -41,7 +41,7 @@ def test_unusable_setting_is_named_in_the_error(
     shop: Shop, settings: dict[str, Any], expected: str
 ) -> None:
     app = shop.app()
-    shop.adding(app)
+    shop.add_insert_handler(app)
     with pytest.raises(SafeRetryError, match=expected):
         shop.run(app, **settings)
 
@@ -58,7 +58,7 @@ def test_missing_topic_is_named_in_the_error(shop: Shop) -> None:
 
 def test_missing_dead_letter_topic_is_reported_at_startup(shop: Shop) -> None:
     app = shop.app()
-    shop.adding(app, dead_letters="ordres.dead")
+    shop.add_insert_handler(app, dead_letters="ordres.dead")
     with pytest.raises(ConfigurationError, match=r"'ordres\.dead'"):
         shop.run(app)
 
@@ -67,7 +67,7 @@ def test_standalone_server_is_rejected_before_any_message_fails(
     shop: Shop, standalone: Mongod
 ) -> None:
     app = shop.app(standalone.uri)
-    shop.adding(app, dead_letters=shop.dead)
+    shop.add_insert_handler(app, dead_letters=shop.dead)
     shop.produce(range(3))
     with pytest.raises(ConfigurationError, match="replica set"):
         shop.run(app)
@@ -88,7 +88,7 @@ def test_app_without_a_client_or_a_topic_is_rejected(kafka: Broker, shop: Shop) 
 
 async def test_run_inside_an_event_loop_suggests_to_thread(shop: Shop) -> None:
     app = shop.app()
-    shop.adding(app)
+    shop.add_insert_handler(app)
     with pytest.raises(ConfigurationError, match=r"await asyncio\.to_thread\(app\.run"):
         shop.run(app)
 
@@ -193,7 +193,7 @@ def test_run_stops_promptly_and_the_next_one_resumes(
 
 def test_stop_takes_effect_before_polling_has_started(shop: Shop) -> None:
     app = shop.app()
-    shop.adding(app)
+    shop.add_insert_handler(app)
     for _ in range(3):
         with shop.running(app):
             pass
@@ -204,10 +204,10 @@ def test_unresponsive_broker_does_not_block_shutdown(
 ) -> None:
     shop = open_shop(own_kafka)
     app = shop.app()
-    shop.adding(app)
+    shop.add_insert_handler(app)
     shop.produce(range(3))
     with shop.running(app) as run:
-        eventually(lambda: shop.progress == shop.produced)
+        eventually(lambda: shop.stored_offsets == shop.produced)
         with own_kafka.pause():
             app.stop()
             eventually(run.done, 10)
@@ -220,7 +220,7 @@ def test_primary_outage_longer_than_the_retry_budget_loses_no_message(
     shop: Shop, admin: RawClient
 ) -> None:
     app = shop.app(record_ms=500, retry_ms=200)
-    shop.adding(app, dead_letters=shop.dead, together=5)
+    shop.add_insert_handler(app, dead_letters=shop.dead, together=5)
     shop.produce(range(50))
     with shop.running(app) as run:
         eventually(lambda: len(shop.effects) >= 5)
@@ -241,7 +241,7 @@ def test_primary_outage_longer_than_the_retry_budget_loses_no_message(
                 time.sleep(1.5)
                 assert not run.done()
             shop.produce(range(shop.produced[0], shop.produced[0] + 10))
-        eventually(lambda: shop.progress == shop.produced, 30)
+        eventually(lambda: shop.stored_offsets == shop.produced, 30)
     assert shop.effects == [str(number) for number in range(100)]
 
 
@@ -250,17 +250,17 @@ def test_idle_consumer_survives_a_primary_outage(
 ) -> None:
     monkeypatch.setattr("saferetry._kafka.partition._IDLE_CHECK_INTERVAL", 0.1)
     app = shop.app(record_ms=500, retry_ms=200)
-    shop.adding(app)
+    shop.add_insert_handler(app)
     shop.produce(range(3))
     with shop.running(app) as run:
-        eventually(lambda: shop.progress == shop.produced)
+        eventually(lambda: shop.stored_offsets == shop.produced)
         with fail_command(
             admin, app_name=shop.name, commands=["find", "update"], errorCode=NOT_WRITABLE_PRIMARY
         ):
             time.sleep(1)
             assert not run.done()
         shop.produce(["new"])
-        eventually(lambda: shop.progress == shop.produced)
+        eventually(lambda: shop.stored_offsets == shop.produced)
     assert shop.effects == ["0", "1", "2", "new"]
 
 
@@ -269,20 +269,20 @@ def test_consumer_survives_a_broker_outage(
 ) -> None:
     shop = open_shop(own_kafka)
     app = shop.app()
-    shop.adding(app)
+    shop.add_insert_handler(app)
     shop.produce(range(3))
     with shop.running(app):
-        eventually(lambda: shop.progress == shop.produced)
+        eventually(lambda: shop.stored_offsets == shop.produced)
         with own_kafka.pause():
             time.sleep(4)
         shop.produce(["new"])
-        eventually(lambda: shop.progress == shop.produced, 30)
+        eventually(lambda: shop.stored_offsets == shop.produced, 30)
     assert shop.effects == ["0", "1", "2", "new"]
 
 
 def test_consumer_starts_during_a_failover(shop: Shop, admin: RawClient) -> None:
     app = shop.app()
-    shop.adding(app)
+    shop.add_insert_handler(app)
     shop.produce(range(3))
     shop.db.saferetry_records.drop()
     with fail_command(
@@ -300,7 +300,7 @@ def test_primary_outage_delays_an_assignment_without_stopping_the_run(
     shop: Shop, admin: RawClient
 ) -> None:
     app = shop.app(record_ms=500, retry_ms=200)
-    shop.adding(app)
+    shop.add_insert_handler(app)
     shop.produce(range(3))
     with ExitStack() as stack:
         with fail_command(
@@ -309,7 +309,7 @@ def test_primary_outage_delays_an_assignment_without_stopping_the_run(
             run = stack.enter_context(shop.running(app))
             time.sleep(4)
             assert not run.done()
-        eventually(lambda: shop.progress == shop.produced)
+        eventually(lambda: shop.stored_offsets == shop.produced)
     assert shop.effects == ["0", "1", "2"]
 
 
@@ -324,14 +324,14 @@ def test_handler_that_returns_a_generator_is_rejected(shop: Shop) -> None:
     shop.produce(range(3))
     with pytest.raises(ConfigurationError, match="handle returned a generator"):
         shop.run(app)
-    assert not shop.progress
+    assert not shop.stored_offsets
 
 
 def test_failure_to_store_the_offset_does_not_dead_letter_the_message(
     shop: Shop, admin: RawClient
 ) -> None:
     app = shop.app()
-    shop.adding(app, dead_letters=shop.dead)
+    shop.add_insert_handler(app, dead_letters=shop.dead)
     shop.produce(range(3))
     with (
         # The user lacks the privilege to write offsets.
@@ -382,4 +382,4 @@ def test_health_reports_the_status_of_each_partition(shop: Shop) -> None:
         assert status["at_work"] > 0
         assert not status["rests"]
         release.set()
-        eventually(lambda: shop.progress == shop.produced)
+        eventually(lambda: shop.stored_offsets == shop.produced)

@@ -35,7 +35,7 @@ class MockBroker:
 
 
 @pytest.fixture
-def faithful(open_shop: Callable[..., Shop], monkeypatch: pytest.MonkeyPatch) -> Shop:
+def mock_shop(open_shop: Callable[..., Shop], monkeypatch: pytest.MonkeyPatch) -> Shop:
     """A shop on a broker that stores offset metadata."""
     for module in ("consumer", "assignment"):
         monkeypatch.setattr(
@@ -43,7 +43,7 @@ def faithful(open_shop: Callable[..., Shop], monkeypatch: pytest.MonkeyPatch) ->
             lambda _settings, topics: ClusterInfo("mock", dict.fromkeys(topics, "first")),
         )
     monkeypatch.setattr(
-        "tests.kafka.shop.QUICK",
+        "tests.kafka.shop.FAST_JOIN_SETTINGS",
         {"session.timeout.ms": 6_000, "heartbeat.interval.ms": 500, "log_level": 0},
     )
     shop = open_shop(MockBroker())
@@ -51,7 +51,7 @@ def faithful(open_shop: Callable[..., Shop], monkeypatch: pytest.MonkeyPatch) ->
     return shop
 
 
-def say(shop: Shop, offset: int, metadata: str) -> None:
+def commit_offset(shop: Shop, offset: int, metadata: str) -> None:
     """Commit an offset for the group, as a tool or another consumer does."""
     tool = Consumer(
         {"bootstrap.servers": shop.kafka.address, "group.id": shop.name, "log_level": 0}
@@ -71,26 +71,26 @@ def store_offset(shop: Shop, offset: int, topic_id: str = "first") -> None:
 
 
 # The metadata of offsets committed by saferetry, for a deleted topic, and by an admin tool.
-OURS = "saferetry first"
+OUR_METADATA = "saferetry first"
 STALE_METADATA = "saferetry an older topic"
-TOOL = ""
+TOOL_METADATA = ""
 
 
 @pytest.mark.parametrize(
     ("stored", "committed", "first", "warning"),
     [
-        pytest.param(None, (6, TOOL), 6, "6", id="group taken over from another consumer"),
+        pytest.param(None, (6, TOOL_METADATA), 6, "6", id="group taken over from another consumer"),
         pytest.param(None, (6, STALE_METADATA), 0, "", id="offset of a deleted topic"),
         pytest.param(4, None, 4, "", id="offset expired in Kafka"),
-        pytest.param(4, (4, TOOL), 4, "", id="tool committed the same offset"),
-        pytest.param(4, (2, OURS), 4, "", id="crash before the commit to Kafka"),
-        pytest.param(4, (8, OURS), 4, "", id="a restored backup"),
-        pytest.param(4, (1, TOOL), 4, "replay", id="offsets reset backwards"),
-        pytest.param(4, (8, TOOL), 8, "replay", id="offsets set forwards"),
+        pytest.param(4, (4, TOOL_METADATA), 4, "", id="tool committed the same offset"),
+        pytest.param(4, (2, OUR_METADATA), 4, "", id="crash before the commit to Kafka"),
+        pytest.param(4, (8, OUR_METADATA), 4, "", id="a restored backup"),
+        pytest.param(4, (1, TOOL_METADATA), 4, "replay", id="offsets reset backwards"),
+        pytest.param(4, (8, TOOL_METADATA), 8, "replay", id="offsets set forwards"),
     ],
 )
 def test_start_offset_is_resolved_from_mongodb_and_kafka(
-    faithful: Shop,
+    mock_shop: Shop,
     caplog: pytest.LogCaptureFixture,
     stored: int | None,
     committed: tuple[int, str] | None,
@@ -98,67 +98,67 @@ def test_start_offset_is_resolved_from_mongodb_and_kafka(
     warning: str,
 ) -> None:
     if stored is not None:
-        store_offset(faithful, stored)
+        store_offset(mock_shop, stored)
     if committed is not None:
-        say(faithful, *committed)
-    app = faithful.app()
-    faithful.adding(app)
-    faithful.consume(app)
-    assert faithful.effects == [str(number) for number in range(first, 10)]
+        commit_offset(mock_shop, *committed)
+    app = mock_shop.app()
+    mock_shop.add_insert_handler(app)
+    mock_shop.consume(app)
+    assert mock_shop.effects == [str(number) for number in range(first, 10)]
     assert warning in caplog.text
 
 
 @pytest.mark.parametrize("committed", [0, 6])
-def test_missing_stored_offset_stops_the_consumer(faithful: Shop, committed: int) -> None:
-    say(faithful, committed, OURS)
-    app = faithful.app()
-    faithful.adding(app)
+def test_missing_stored_offset_stops_the_consumer(mock_shop: Shop, committed: int) -> None:
+    commit_offset(mock_shop, committed, OUR_METADATA)
+    app = mock_shop.app()
+    mock_shop.add_insert_handler(app)
     with pytest.raises(SafeRetryError, match="belongs to another database.*replay"):
-        faithful.run(app)
-    assert faithful.effects == []
+        mock_shop.run(app)
+    assert mock_shop.effects == []
 
 
-def test_group_takeover_survives_a_failed_first_attempt(faithful: Shop, admin: RawClient) -> None:
-    say(faithful, 6, TOOL)
-    app = faithful.app(record_ms=500, retry_ms=0)
-    faithful.adding(app)
-    with fail_command(admin, app_name=faithful.name, commands=["update"], times=2, errorCode=112):
-        faithful.consume(app)
-    assert faithful.effects == ["6", "7", "8", "9"]
+def test_group_takeover_survives_a_failed_first_attempt(mock_shop: Shop, admin: RawClient) -> None:
+    commit_offset(mock_shop, 6, TOOL_METADATA)
+    app = mock_shop.app(record_ms=500, retry_ms=0)
+    mock_shop.add_insert_handler(app)
+    with fail_command(admin, app_name=mock_shop.name, commands=["update"], times=2, errorCode=112):
+        mock_shop.consume(app)
+    assert mock_shop.effects == ["6", "7", "8", "9"]
 
 
 def test_consumer_started_at_latest_misses_nothing_while_it_is_down(
-    faithful: Shop,
+    mock_shop: Shop,
 ) -> None:
-    app = faithful.app()
-    faithful.adding(app)
+    app = mock_shop.app()
+    mock_shop.add_insert_handler(app)
     latest: Any = {"auto.offset.reset": "latest"}
-    with faithful.running(app, **latest):
+    with mock_shop.running(app, **latest):
         eventually(app.health)
-    faithful.produce(["new"])
-    faithful.consume(app, **latest)
-    assert faithful.effects == ["new"]
+    mock_shop.produce(["new"])
+    mock_shop.consume(app, **latest)
+    assert mock_shop.effects == ["new"]
 
 
-def test_stored_offset_beyond_the_end_of_the_log_stops_the_consumer(faithful: Shop) -> None:
-    store_offset(faithful, 100)
-    app = faithful.app()
-    faithful.adding(app)
+def test_stored_offset_beyond_the_end_of_the_log_stops_the_consumer(mock_shop: Shop) -> None:
+    store_offset(mock_shop, 100)
+    app = mock_shop.app()
+    mock_shop.add_insert_handler(app)
     with pytest.raises(
         SafeRetryError, match="ends at offset 10, but messages up to 100 have been processed"
     ):
-        faithful.run(app)
+        mock_shop.run(app)
 
 
 def test_messages_deleted_before_processing_are_counted_in_a_warning(
-    faithful: Shop, caplog: pytest.LogCaptureFixture
+    mock_shop: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:
-    store_offset(faithful, 3)
+    store_offset(mock_shop, 3)
     for number in range(8):  # the mock keeps 5 MB
-        faithful.produce([f"{number}" * 900_000])
-    app = faithful.app()
-    faithful.adding(app)
-    faithful.consume(app)
-    processed = len(faithful.effects)
-    assert faithful.effects[-1][0] == "7"
+        mock_shop.produce([f"{number}" * 900_000])
+    app = mock_shop.app()
+    mock_shop.add_insert_handler(app)
+    mock_shop.consume(app)
+    processed = len(mock_shop.effects)
+    assert mock_shop.effects[-1][0] == "7"
     assert f"{18 - 3 - processed} messages were deleted before they were processed" in caplog.text

@@ -20,7 +20,7 @@ from pymongo.errors import (
     WTimeoutError,
 )
 
-from tests.support import Mongod, Proxy, Strike, eventually
+from tests.support import Fault, Mongod, Proxy, eventually
 from tests.support.driving import Api, done
 from tests.support.store import Store, retry_in_caller
 
@@ -116,7 +116,7 @@ async def test_authentication_failure_after_a_lost_reply_does_not_hide_the_unkno
                 store.fail("saslStart", "saslContinue", times=auth_failures, errorCode=18)
             )
 
-        faults = iter([Strike("close", on_hit=fail_authentication)])
+        faults = iter([Fault("close", on_hit=fail_authentication)])
         store.proxy.follow(
             lambda command, _frame: next(faults, None) if command == "update" else None
         )
@@ -142,7 +142,7 @@ async def test_exhausted_pool_raises_after_the_wait_queue_timeout(store: Store) 
         else:
             await done(orders.find_one({"$where": "sleep(500) || true"}))
 
-    await store.api.at_once(work, 2)
+    await store.api.run_concurrently(work, 2)
     assert outcomes == ["WaitQueueTimeoutError"]
 
 
@@ -188,7 +188,7 @@ async def test_closing_the_client_during_retries_raises_the_network_error(
                 client.close()
 
     store.proxy.follow(
-        lambda command, _frame: Strike("close", on_hit=close) if command == "update" else None
+        lambda command, _frame: Fault("close", on_hit=close) if command == "update" else None
     )
     with pytest.raises(AutoReconnect) as caught:
         await done(orders.update_one({"_id": 1}, INCREMENT))
@@ -237,7 +237,7 @@ OUTSIDE_THE_POLICY: dict[str, tuple[Callable[[Any], Any], dict[str, Any]]] = {
 async def test_operation_outside_the_retry_policy_behaves_as_in_pymongo(
     store: Store, call: Callable[[Any], Any], options: dict[str, Any]
 ) -> None:
-    store.proxy.follow(lambda _command, _frame: Strike("close"))
+    store.proxy.follow(lambda _command, _frame: Fault("close"))
     outcomes: list[Any] = []
     for orders in (store.plain_orders(**options), store.orders(**options)):
         store.log.clear()
@@ -272,7 +272,7 @@ async def test_client_side_operation_timeout_is_respected(store: Store, source: 
 @pytest.mark.parametrize("sends", [1, 3])
 async def test_session_of_an_interrupted_write_is_not_reused(store: Store, sends: int) -> None:
     orders = store.orders()
-    faults = iter([Strike("close")] * (sends - 1) + [Strike("drop_reply", on_hit=store.interrupt)])
+    faults = iter([Fault("close")] * (sends - 1) + [Fault("drop_reply", on_hit=store.interrupt)])
     store.proxy.follow(lambda command, _frame: next(faults, None) if command == "update" else None)
 
     await store.run_until_interrupted(lambda: orders.update_one({"_id": 1}, INCREMENT))

@@ -10,7 +10,7 @@ import pytest
 from pymongo import DeleteOne, InsertOne, ReplaceOne, ReturnDocument, UpdateOne
 from pymongo.errors import AutoReconnect, BulkWriteError
 
-from tests.support import Strike
+from tests.support import Fault
 from tests.support.driving import done
 from tests.support.store import INITIAL_DOCUMENTS, Store
 
@@ -146,7 +146,7 @@ async def test_lost_replies_do_not_change_the_outcome_of_a_random_ordered_bulk(
     control = store.direct.database[store.name + "_control"]
     control.insert_many(INITIAL_DOCUMENTS)
     faults = iter(
-        [Strike(rng.choice(["close", "close", "cut"])) for _ in range(rng.randrange(1, 4))]
+        [Fault(rng.choice(["close", "close", "cut"])) for _ in range(rng.randrange(1, 4))]
     )
     store.proxy.follow(lambda command, _frame: next(faults, None) if command == "update" else None)
     outcomes = []
@@ -165,7 +165,7 @@ async def test_concurrent_increments_are_each_applied_once_despite_lost_replies(
     rng = random.Random(5)
     store.proxy.follow(
         lambda command, _frame: (
-            Strike("close") if command == "update" and rng.random() < 0.3 else None
+            Fault("close") if command == "update" and rng.random() < 0.3 else None
         )
     )
     orders = store.orders()
@@ -174,5 +174,5 @@ async def test_concurrent_increments_are_each_applied_once_despite_lost_replies(
         for _ in range(5):
             await done(orders.update_one({"_id": 1}, INCREMENT))
 
-    await store.api.at_once(increment, 10)
+    await store.api.run_concurrently(increment, 10)
     assert store.values() == [0, 50, 0]

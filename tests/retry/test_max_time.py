@@ -14,7 +14,7 @@ import pytest
 from pymongo import DeleteOne, InsertOne, UpdateMany, UpdateOne, WriteConcern
 from pymongo.errors import AutoReconnect, ExecutionTimeout, NetworkTimeout
 
-from tests.support import Mongod, Strike, eventually, hold_updates, wait_until_idle
+from tests.support import Fault, Mongod, eventually, hold_updates, wait_until_idle
 from tests.support.driving import done
 from tests.support.store import Store, retry_in_caller
 
@@ -96,7 +96,7 @@ async def test_write_slower_than_the_socket_timeout_is_applied_once(
     orders = store.orders(socketTimeoutMS=200)
     # With high latency, the MaxTimeMSExpired reply arrives after the socket timeout.
     if kind == "high latency":
-        store.proxy.follow(lambda _command, _frame: Strike("delay_reply", delay=0.03))
+        store.proxy.follow(lambda _command, _frame: Fault("delay_reply", delay=0.03))
     if kind == "bulk_write":
         result = await done(orders.bulk_write([UpdateOne(slow_filter(socket_timeouts), INCREMENT)]))
     else:
@@ -130,7 +130,6 @@ async def test_caller_retry_of_a_stalled_write_does_not_apply_it_twice(store: St
     with hold_updates(store.admin, store.direct.full_name) as release:
         with pytest.raises(AutoReconnect):
             await done(orders.update_one({"_id": 1}, INCREMENT))
-        eventually(lambda: True)
         release()
     assert await retry_in_caller(lambda: orders.update_one({"_id": 1}, INCREMENT)) == []
     wait_until_idle(store.admin, store.app_name)
@@ -187,9 +186,7 @@ async def test_write_is_applied_once_when_the_server_is_killed_before_the_reply_
     durable = store.direct.with_options(write_concern=WriteConcern("majority"))
     durable.update_one({"_id": 0}, {"$set": {"t": 2}})
     store.proxy.follow(
-        lambda command, _frame: (
-            Strike(on_hit=kill) if command == "update" and not restarts else None
-        )
+        lambda command, _frame: Fault(on_hit=kill) if command == "update" and not restarts else None
     )
     await done(orders.update_one({"_id": 1}, INCREMENT))
     restarts[0].join()

@@ -18,7 +18,7 @@ from bson import ObjectId
 from pymongo import DeleteMany, DeleteOne, InsertOne, UpdateMany, UpdateOne
 from pymongo.errors import AutoReconnect
 
-from saferetry import refusals
+from saferetry._retry import multi_write
 from saferetry.errors import RetryRefusedError
 from tests.support.driving import done
 from tests.support.store import Store, retry_in_caller
@@ -294,7 +294,7 @@ async def test_concurrent_thread_or_task_may_send_the_same_write(store: Store) -
         while not ready():
             await store.sleep(0.01)
 
-    await store.api.at_once(write, 2)
+    await store.api.run_concurrently(write, 2)
     assert store.values() == [2, 2, 2]
 
 
@@ -307,7 +307,7 @@ async def test_refusal_expires_after_a_minute(
         later = time.monotonic() + seconds
         with monkeypatch.context() as patched:
             clock = SimpleNamespace(monotonic=lambda later=later: later, time=time.time)
-            patched.setattr(refusals, "time", clock)
+            patched.setattr(multi_write, "time", clock)
             assert (
                 await retry_in_caller(lambda: orders.update_many(ALL, INCREMENT), Exception, 1)
                 == errors

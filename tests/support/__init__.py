@@ -10,18 +10,18 @@ from typing import TypeVar
 from saferetry._demo.mongod import Mongod
 from saferetry._demo.operations import Operation, running, wait_until_idle
 from saferetry._demo.process import LabError
-from saferetry._demo.proxy import Mode, Proxy, Strike
+from saferetry._demo.proxy import Fault, Mode, Proxy
 from tests.support.commands import CommandLog
 from tests.support.failpoints import fail_command, failpoint, hold_inserts, hold_updates
 
 __all__ = [
     "CommandLog",
+    "Fault",
     "LabError",
     "Mode",
     "Mongod",
     "Operation",
     "Proxy",
-    "Strike",
     "app_name",
     "eventually",
     "fail_command",

@@ -65,7 +65,7 @@ class Api:
         plain.__signature__ = inspect.signature(work)
         return work if self.is_async else plain
 
-    async def at_once(self, work: Work, count: int) -> list[Any]:
+    async def run_concurrently(self, work: Work, count: int) -> list[Any]:
         """Run `work(0)` to `work(count - 1)` concurrently, in threads or tasks.
 
         Returns the results in order, or raises the first error.

@@ -72,7 +72,7 @@ class Service:
         async def call(number: int) -> Any:
             return await done(handle(keys[number]))
 
-        return await self.api.at_once(call, len(keys))
+        return await self.api.run_concurrently(call, len(keys))
 
     async def insert(self, _id: Any, collection: str = "c", **fields: Any) -> None:
         """Insert a document through the app's client."""
@@ -98,4 +98,4 @@ def service(api: Api, proxy: Callable[..., Proxy], admin: RawClient, database_na
 @pytest.fixture
 def replay_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rerun the handler after an abort instead of replaying, as when a read has changed."""
-    monkeypatch.setattr("saferetry.records.statements._MOST", 0)
+    monkeypatch.setattr("saferetry._transaction.replay._MAX_STATEMENTS", 0)

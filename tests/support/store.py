@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 from pymongo.errors import PyMongoError
 
-from saferetry import Settings, client
+from saferetry import Settings
 from tests.conftest import RawClient
-from tests.support import CommandLog, Proxy, Strike, app_name, fail_command, random_name, running
+from tests.support import CommandLog, Fault, Proxy, app_name, fail_command, random_name, running
 from tests.support.driving import Api, done
 
 INITIAL_DOCUMENTS = [{"_id": number, "n": 0, "t": 1, "state": "new"} for number in range(3)]
@@ -65,10 +65,10 @@ class Store:
         """
         reply_counts = Counter[str]()
 
-        def choose_fault(command: str, _frame: bytes) -> Strike | None:
+        def choose_fault(command: str, _frame: bytes) -> Fault | None:
             reply_counts[command] += 1
             return (
-                Strike("close") if command in commands and reply_counts[command] <= times else None
+                Fault("close") if command in commands and reply_counts[command] <= times else None
             )
 
         self.proxy.follow(choose_fault)
@@ -133,7 +133,7 @@ class Store:
 @pytest.fixture(autouse=True)
 def short_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     """Cap the retry backoff at 20 ms, so that simulated outages do not take seconds."""
-    monkeypatch.setattr(client, "_LONGEST_WAIT", 0.02)
+    monkeypatch.setattr("saferetry._retry.loop._MAX_BACKOFF", 0.02)
 
 
 @pytest.fixture

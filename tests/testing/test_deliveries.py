@@ -45,7 +45,9 @@ async def test_deliver_twice_detects_a_write_by_another_client_in_a_thread(
         with ThreadPoolExecutor(1) as pool:
             pool.submit(admin[on_server.db.name].audit.insert_one, {}).result()
 
-    with pytest.raises(AssertionError, match="handle writes to \\S+\\.audit outside its record"):
+    with pytest.raises(
+        AssertionError, match="handle writes to \\S+\\.audit outside its transaction"
+    ):
         await done(deliver_twice(handle, "k"))
 
 
@@ -61,7 +63,7 @@ def test_deliver_twice_detects_a_mock_write_from_a_thread_without_the_context() 
     deliver_twice(handle, "joins")
     with pytest.raises(AssertionError, match="done before"):
         deliver_twice(handle, "joins")
-    with pytest.raises(AssertionError, match="handle writes to \\S+\\.c outside its record"):
+    with pytest.raises(AssertionError, match="handle writes to \\S+\\.c outside its transaction"):
         deliver_twice(handle, "does not")
 
 

@@ -234,13 +234,13 @@ async def test_concurrent_calls_take_effect_once_per_key(in_memory: Shop) -> Non
     async def deliver(number: int) -> None:
         await done(handle(number % 5))
 
-    await in_memory.api.at_once(deliver, 20)
+    await in_memory.api.run_concurrently(deliver, 20)
     assert await done(in_memory.db.c.find_one({})) == {"_id": 0, "n": 5}
 
 
 def test_waiting_for_a_handler_in_another_thread_reports_the_deadlock() -> None:
     app = App("waits", MockClient())
-    app.client._saferetry = Settings(record_ms=5)
+    app.client._saferetry.settings = Settings(record_ms=5)
     inner = app.once(key="key", name="inner")(lambda key: None)
 
     @app.once(key="key")

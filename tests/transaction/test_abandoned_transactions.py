@@ -74,7 +74,7 @@ async def test_idle_transaction_is_reaped_and_its_handler_still_succeeds(service
         await done(service.sleep(key * 0.3))
         return await done(pay(key))
 
-    slow, *others = await service.api.at_once(customer, 3)
+    slow, *others = await service.api.run_concurrently(customer, 3)
     assert max(others) < slow
     assert service.stored("balance", "till") == [15]
     assert service.stored() == [0, 1, 2]
@@ -86,7 +86,7 @@ SLOW_FILTER = {"$where": "sleep(600) || true"}
 
 @pytest.mark.parametrize("is_idle", [True, False], ids=["idle", "its connection was closed"])
 async def test_late_reaping_spares_the_next_write(service, admin, monkeypatch, is_idle):
-    monkeypatch.setattr("saferetry._left._IDLE", 0.2 if is_idle else 3.0)
+    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE", 0.2 if is_idle else 3.0)
 
     @service.once()
     async def handle(key: str) -> None:

@@ -83,7 +83,7 @@ async def test_refused_operation_fails_the_call_even_if_caught(
         await done(handle("k"))
     assert isinstance(caught.value, errors.RefusedInRecordError) == by_saferetry
     assert (
-        "nothing was committed" if by_saferetry else "before or after the record"
+        "nothing was committed" if by_saferetry else "before or after the handler"
     ) in caught.value.__notes__[0]
     assert service.stored() == []
     assert service.runs == 1

@@ -118,7 +118,7 @@ async def test_handler_is_rerun_if_a_read_has_changed(service):
 async def test_nondeterministic_read_fails_with_an_explanation_after_limited_attempts(
     service, monkeypatch
 ):
-    monkeypatch.setattr("saferetry.records.once._MOST_CHANGES", 10)
+    monkeypatch.setattr("saferetry._idempotency.attempt._MAX_DIVERGED_REPLAYS", 10)
     service.plain_db.c.insert_many([{"_id": number} for number in range(100)])
 
     @service.once()

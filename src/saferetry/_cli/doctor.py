@@ -14,11 +14,12 @@ from pymongo.errors import OperationFailure, PyMongoError
 from pymongo.read_preferences import ReadPreference
 
 from saferetry._cli.server_probe import probe
-from saferetry._joining import is_standalone
+from saferetry._driver.topology import is_standalone
+from saferetry._idempotency.store import COLLECTION as RECORDS_COLLECTION
 from saferetry._kafka.offsets import COLLECTION as OFFSETS_COLLECTION
+from saferetry._retry.client_state import state_of
 from saferetry._validation import extra
 from saferetry.client import MongoClient
-from saferetry.records.entries import COLLECTION as RECORDS_COLLECTION
 
 _Document = dict[str, Any]
 
@@ -80,7 +81,7 @@ def examine(
             yield _check_write_concern(client, hello, build_info)
             yield from _check_default_database(client)
             yield _check_privileges(database)
-            yield _check_record_expiry(database, client._saferetry.keep_days)
+            yield _check_record_expiry(database, state_of(client).settings.keep_days)
             if with_probe:
                 yield _run_probe(uri, database.name, f"{versions}, server {server_version}")
     except (PyMongoError, ValueError) as exc:
@@ -129,14 +130,14 @@ def _check_retryable_writes(client: MongoClient[_Document]) -> Finding:
             "remove retryWrites=false from the URI",
             is_wrong=True,
         )
-    if client._saferetry.disabled:
+    if state_of(client).settings.disabled:
         return Finding(
             "writes",
             "saferetry is disabled, so only PyMongo's own retry applies",
             "unset the environment variable SAFERETRY_DISABLED",
             is_wrong=True,
         )
-    budget = _retry_budget(client)
+    budget = state_of(client).retry_seconds
     return Finding("writes", f"retried with the same txnNumber for {budget:g} s")
 
 
@@ -151,17 +152,14 @@ def _check_timeouts(client: MongoClient[_Document]) -> Finding:
             "no socket timeout: an operation may block forever if the server stops responding",
             "add socketTimeoutMS=10000 to the URI, or more if your slowest query takes longer",
         )
-    retry_period = max(_retry_budget(client), 3 * socket_timeout, options.server_selection_timeout)
+    retry_period = max(
+        state_of(client).retry_seconds, 3 * socket_timeout, options.server_selection_timeout
+    )
     worst_case = retry_period + socket_timeout
     return Finding(
         "waiting",
         f"socket timeout {socket_timeout:g} s: an operation may block for {worst_case:g} s",
     )
-
-
-def _retry_budget(client: MongoClient[_Document]) -> float:
-    """Return how long the client retries an operation, in seconds."""
-    return client._times[0]
 
 
 def _check_write_concern(

@@ -124,7 +124,7 @@ def replay(
     A running consumer seeks on its next message, or within a minute.
     """
     with extra("kafka"):
-        from saferetry._kafka.seek import go_to, positions  # noqa: PLC0415 - optional dependency
+        from saferetry._kafka.seek import positions, set_offsets  # noqa: PLC0415 - optional dependency
 
     with MongoClient[dict[str, Any]](uri) as client:
         database = client.get_default_database().name
@@ -132,7 +132,7 @@ def replay(
         selected = [
             position
             for position in positions(client, database, name, topic, kafka_config)
-            if partition in (None, position.progress.partition)
+            if partition in (None, position.store.partition)
         ]
         require(selected, f"{topic!r} has no partition {partition}")
         print(*selected, sep="\n")
@@ -141,7 +141,7 @@ def replay(
 
         has_offsets = any(position.next is not None for position in selected)
         require(has_offsets, f"{name!r} has never consumed {topic!r}: check the app's name")
-        targets = {position: position.target(start) for position in selected}
+        targets = {position: position.resolve_target(start) for position in selected}
         distances = [
             target - position.next
             for position, target in targets.items()
@@ -152,7 +152,7 @@ def replay(
         print(f"About {reprocessed} messages will be reprocessed and {skipped} skipped.")
         if not yes:
             typer.confirm("Continue?", abort=True)
-        go_to(targets, name, kafka_config)
+        set_offsets(targets, name, kafka_config)
 
 
 def _kafka_config(address_or_path: str) -> dict[str, str]:

@@ -19,14 +19,13 @@ from pymongo.collection import Collection
 from pymongo.errors import OperationFailure
 from pymongo.server_description import ServerDescription
 
-from saferetry._driver import forget, own_time
+from saferetry._driver.session import mark_dirty
+from saferetry._driver.timeouts import independent_timeout
+from saferetry._error_codes import Code
 from saferetry.client import MongoClient
-from saferetry.records.troubles import NO_TRANSACTION
 
 _Document = dict[str, Any]
 
-_FAILED_TO_PARSE = 9
-_TRANSACTION_TOO_OLD = 225
 _CLEAN_UP_SECONDS = 10.0
 
 _INCREMENT = {"q": {"_id": 1}, "u": {"$inc": {"n": 1}}}
@@ -88,12 +87,12 @@ def probe(uri: str, database: str) -> list[CheckResult]:
         collection = client[database][f"saferetry_facts_{secrets.token_hex(4)}"]
         # This is a new server session, because the client's session pool is still empty.
         with client.start_session(causal_consistency=False) as session:
-            forget(session)
+            mark_dirty(session)
             try:
                 return list(_run_checks(collection, session))
             finally:
                 # Clean up under a separate timeout, because the caller's may have expired.
-                with own_time(_CLEAN_UP_SECONDS):
+                with independent_timeout(_CLEAN_UP_SECONDS):
                     _kill_session(session)  # an open transaction would block the drop
                     collection.drop()
 
@@ -124,18 +123,18 @@ def _run_checks(collection: Collection[_Document], session: ClientSession) -> It
     # The server records only statements that had an effect, so a retry re-executes just the no-op.
     yield CheckResult("batch with a no-op", update(2, _NO_OP, _INCREMENT), expected=[])
     codes = update(2, _INVALID, _INVALID, ordered=False)
-    yield CheckResult("retry re-executes only the no-op", codes, expected=[_FAILED_TO_PARSE])
+    yield CheckResult("retry re-executes only the no-op", codes, expected=[Code.FAILED_TO_PARSE])
 
     codes = update(3, _INCREMENT, autocommit=False, startTransaction=True)
     yield CheckResult("transaction", codes, expected=[])
     codes = update(4, _INCREMENT, autocommit=False, startTransaction=True)
     yield CheckResult("newer transaction on the same session", codes, expected=[])
     codes = update(3, _INCREMENT, autocommit=False)
-    yield CheckResult("superseded transaction", codes, expected=[_TRANSACTION_TOO_OLD])
+    yield CheckResult("superseded transaction", codes, expected=[Code.TRANSACTION_TOO_OLD])
 
     _kill_session(session)
     codes = update(4, _INCREMENT, autocommit=False)
-    yield CheckResult("after killSessions", codes, expected=[NO_TRANSACTION])
+    yield CheckResult("after killSessions", codes, expected=[Code.NO_SUCH_TRANSACTION])
 
     # The higher txnNumber also aborts the transaction if killSessions was not permitted.
     yield CheckResult("final write", update(5, _INCREMENT), expected=[])

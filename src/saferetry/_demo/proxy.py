@@ -20,7 +20,7 @@ _NETWORK_MODES: frozenset[Mode] = frozenset({"silent", "refuse_hello", "refuse_n
 
 
 @dataclass(frozen=True, slots=True)
-class Strike:
+class Fault:
     """A fault to inject into one command.
 
     Attributes:
@@ -34,7 +34,7 @@ class Strike:
     on_hit: Callable[[], object] | None = None
 
 
-Script = Callable[[str, bytes], Strike | None]
+Script = Callable[[str, bytes], Fault | None]
 
 
 class Proxy:
@@ -150,10 +150,10 @@ class Proxy:
         if mode in _NETWORK_MODES:
             self._configure(_no_fault, mode, every)
             return
-        fault = Strike(mode, delay, on_hit)
+        fault = Fault(mode, delay, on_hit)
         matches = 0
 
-        def script(name: str, frame: bytes) -> Strike | None:
+        def script(name: str, frame: bytes) -> Fault | None:
             nonlocal matches
             if (command and name != command) or needle not in frame:
                 return None
@@ -209,7 +209,7 @@ class Proxy:
         with self._lock:
             self._links.discard(link)
 
-    def _fault_for(self, frame: Frame) -> Strike | None:
+    def _fault_for(self, frame: Frame) -> Fault | None:
         return None if frame.is_handshake else self._script(frame.command, frame.data)
 
     def _should_drop(self, request: Frame | None) -> bool:
@@ -218,14 +218,14 @@ class Proxy:
             self._network_mode == "refuse_hello" and request is not None and request.is_handshake
         )
 
-    def _record_hit(self, fault: Strike) -> None:
+    def _record_hit(self, fault: Fault) -> None:
         with self._lock:
             self.hits += 1
         if fault.on_hit is not None:
             fault.on_hit()
 
 
-def _no_fault(_command: str, _frame: bytes) -> Strike | None:
+def _no_fault(_command: str, _frame: bytes) -> Fault | None:
     return None
 
 
@@ -241,7 +241,7 @@ class _Link:
         self._target = ("127.0.0.1", target_port)
         # Keyed by request ID. Needs no lock: a fault is added before its request is forwarded, so
         # before the other thread can see the reply.
-        self._reply_faults: dict[int, Strike] = {}
+        self._reply_faults: dict[int, Fault] = {}
 
     def shutdown(self) -> None:
         """Shut down both sockets, which stops the forwarding threads. Thread-safe, idempotent."""

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping
-from typing import Any
 
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 
+from saferetry._driver.types import AnyCollection
 from saferetry._kafka.blocking import StepRunner
 from saferetry._kafka.cluster import REQUEST_TIMEOUT, describe_cluster
 from saferetry._kafka.offsets import OffsetStore
@@ -34,7 +34,7 @@ def load_offsets(
     partitions: list[TopicPartition],
     settings: Mapping[str, object],
     app: str,
-    collection: Any,
+    collection: AnyCollection,
     run_steps: StepRunner,
 ) -> Iterator[tuple[OffsetStore, TopicPartition]]:
     """Yield each partition's stored offset in MongoDB and committed offset in Kafka."""

@@ -6,16 +6,16 @@ import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 from confluent_kafka import Message
 
-from saferetry import _driver, _joining
+from saferetry._driver.backend import backend_of
+from saferetry._driver.binding import current_transaction
+from saferetry._driver.types import AnyClient
+from saferetry._idempotency.model import Committed, Failed, Failure, Outcome
+from saferetry._identity.call import CallIdentity
 from saferetry._steps import Steps
 from saferetry.errors import ConfigurationError
-from saferetry.records.entries import Record
-from saferetry.records.once import Failure
-from saferetry.records.troubles import End
 
 # Seconds after which a batch takes no further message, because its transaction holds locks.
 _MAX_DURATION = 0.1
@@ -40,7 +40,7 @@ class MessageBatch:
     The executor runs it in a transaction whose last statement advances the stored offset.
 
     Args:
-        record: The identity of the batch.
+        identity: The identity of the batch.
         client: The app's MongoDB client.
         function: The topic's handler, or its `on_failure` callback.
         deliveries: The calls to make, in offset order.
@@ -53,12 +53,12 @@ class MessageBatch:
 
     def __init__(
         self,
-        record: Record,
-        client: Any,
+        identity: CallIdentity,
+        client: AnyClient,
         function: Callable[..., object],
         deliveries: Sequence[Delivery],
     ) -> None:
-        self.record = record
+        self.identity = identity
         self.deliveries = deliveries
         self.current_index = 0
         self.next_offset = 0
@@ -76,15 +76,15 @@ class MessageBatch:
         Raises:
             ConfigurationError: The handler returned a coroutine or generator that has not run.
         """
-        return _driver.half_of(self._client).play(self._deliver())
+        return backend_of(self._client).run(self._deliver())
 
-    def call_without_transaction(self) -> Steps[tuple[End, int | Exception | None]]:
+    def call_without_transaction(self) -> Steps[Outcome]:
         """Make one attempt outside a transaction, and report its outcome as the executor would."""
         try:
             result = yield self.call
         except Exception as exc:  # noqa: BLE001 - the caller classifies the error
-            return End.RAISED, exc
-        return End.COMMIT, result
+            return Failed(exc)
+        return Committed(result)
 
     def _deliver(self) -> Steps[int | None]:
         self.attempts += 1
@@ -95,14 +95,14 @@ class MessageBatch:
             # Another decorator can hide the kind of function from the check in `@app.topic`.
             if isinstance(result, Coroutine | Generator | AsyncGenerator):
                 raise ConfigurationError(
-                    f"{self.record.handler} returned a {type(result).__name__}, "
+                    f"{self.identity.handler} returned a {type(result).__name__}, "
                     "so its body has not run"
                 )
             self.next_offset = delivery.last_offset + 1
             if time.monotonic() - started_at > _MAX_DURATION:
                 break
 
-        transaction = _joining.around.get()
-        if transaction and transaction.wrote(self.record.digest):
+        transaction = current_transaction.get()
+        if transaction and transaction.write_count(self.identity.digest):
             return self.next_offset
         return None

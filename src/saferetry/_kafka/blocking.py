@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
-from saferetry import _driver
-from saferetry._steps import Steps, play, play_async
+from saferetry._driver.backend import event_loop_of, is_async
+from saferetry._driver.types import AnyClient
+from saferetry._steps import Steps, run, run_async
 
 T = TypeVar("T")
 
@@ -19,22 +20,22 @@ class StepRunner(Protocol):
         """Run the steps and return their result."""
 
 
-def step_runner_for(client: Any) -> StepRunner:
+def step_runner_for(client: AnyClient) -> StepRunner:
     """Return a function that runs steps wherever the client may be used.
 
     That is the calling thread for a sync client, and the client's event loop for an async one. An
     async client that has no loop yet gets one in a background thread.
     """
-    if not _driver.is_async(client):
-        return play
+    if not is_async(client):
+        return run
 
-    loop = _driver.loop_of(client)
+    loop = event_loop_of(client)
     if loop is None:
         # This loop is never stopped, because the client stays bound to it after the run.
         loop = asyncio.new_event_loop()
         threading.Thread(target=loop.run_forever, name="saferetry-loop", daemon=True).start()
 
     def run_in_loop(steps: Steps[T]) -> T:
-        return asyncio.run_coroutine_threadsafe(play_async(steps), loop).result()
+        return asyncio.run_coroutine_threadsafe(run_async(steps), loop).result()
 
     return run_in_loop

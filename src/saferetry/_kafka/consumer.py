@@ -10,11 +10,11 @@ import logging
 import threading
 import time
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 from pymongo.errors import PyMongoError
 
+from saferetry._driver.types import AnyClient, AnyCollection
 from saferetry._kafka.assignment import load_offsets, resolve_start_offset, tagged_offset
 from saferetry._kafka.blocking import StepRunner
 from saferetry._kafka.cluster import REQUEST_TIMEOUT, describe_cluster
@@ -75,8 +75,8 @@ class GroupConsumer:
         self,
         config: KafkaConfig,
         topics: Iterable[Topic],
-        client: Any,
-        collection: Any,
+        client: AnyClient,
+        collection: AnyCollection,
         run_steps: StepRunner,
         stopping: threading.Event,
     ) -> None:

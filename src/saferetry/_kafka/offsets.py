@@ -12,28 +12,28 @@ consumer group's in Kafka.
 
 from __future__ import annotations
 
-from typing import Any
-
 from pymongo.errors import DuplicateKeyError
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
 from pymongo.write_concern import WriteConcern
 
+from saferetry._driver.types import AnyClient, AnyCollection, AnySession, in_session
+from saferetry._idempotency.model import AlreadyCompletedError, CompletionStore
+from saferetry._identity.call import CallIdentity
 from saferetry._steps import Steps
 from saferetry.errors import SafeRetryError
-from saferetry.records.entries import AlreadyDoneError, Record
 
 COLLECTION = "saferetry_progress"
 
 
-class OffsetMovedError(AlreadyDoneError):
+class OffsetMovedError(AlreadyCompletedError):
     """A partition's stored offset has changed since this consumer read it.
 
     The messages below the new offset count as processed, and no others do.
     """
 
 
-def offsets_collection(client: Any, database: str) -> Any:
+def offsets_collection(client: AnyClient, database: str) -> AnyCollection:
     """Return the offsets collection, with majority concerns so that failovers roll nothing back."""
     return client[database].get_collection(
         COLLECTION,
@@ -43,7 +43,7 @@ def offsets_collection(client: Any, database: str) -> Any:
     )
 
 
-class OffsetStore:
+class OffsetStore(CompletionStore):
     """The stored offset of one partition. For messages, it takes the place of idempotency records.
 
     Attributes:
@@ -55,7 +55,13 @@ class OffsetStore:
     """
 
     def __init__(
-        self, collection: Any, cluster_id: str, app: str, topic: str, topic_id: str, partition: int
+        self,
+        collection: AnyCollection,
+        cluster_id: str,
+        app: str,
+        topic: str,
+        topic_id: str,
+        partition: int,
     ) -> None:
         self.app = app
         self.topic = topic
@@ -80,7 +86,7 @@ class OffsetStore:
             pending = None
         self.pending_dead_letter = pending
 
-    def check_unchanged(self, session: Any = None) -> Steps[None]:
+    def check_unchanged(self, session: AnySession | None = None) -> Steps[None]:
         """Check that MongoDB still holds `next_offset`; in the session's transaction, if given.
 
         Raises:
@@ -90,7 +96,7 @@ class OffsetStore:
         if (document or {}).get("next") != self.next_offset:
             raise OffsetMovedError
 
-    def find(self, _record: Record, /, session: Any = None) -> Steps[None]:
+    def find(self, _identity: CallIdentity, /, session: AnySession | None = None) -> Steps[None]:
         """Tell the executor that a batch is still unprocessed, by returning no stored result.
 
         Raises:
@@ -98,7 +104,7 @@ class OffsetStore:
         """
         yield from self.check_unchanged(session)
 
-    def enter(self, _record: Record, /, result: int, session: Any) -> Steps[None]:
+    def save(self, _identity: CallIdentity, /, result: int, session: AnySession) -> Steps[None]:
         """Advance the offset to a batch's `result` as part of the batch's transaction.
 
         Raises:
@@ -107,7 +113,11 @@ class OffsetStore:
         yield from self.advance(result, session=session)
 
     def advance(
-        self, offset: int, *, pending_dead_letter: int | None = None, session: Any = None
+        self,
+        offset: int,
+        *,
+        pending_dead_letter: int | None = None,
+        session: AnySession | None = None,
     ) -> Steps[None]:
         """Store a new offset, provided that MongoDB still holds `next_offset`.
 
@@ -132,7 +142,7 @@ class OffsetStore:
 
         try:
             result = yield lambda: self._collection.update_one(
-                query, update, upsert=is_new, session=session
+                query, update, upsert=is_new, **in_session(session)
             )
         except DuplicateKeyError:
             raise OffsetMovedError from None

@@ -6,12 +6,17 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, cast
+from typing import cast
 
 from confluent_kafka import Message
 from pymongo.errors import ConnectionFailure, PyMongoError
 
 from saferetry import events
+from saferetry._driver.types import AnyClient
+from saferetry._error_codes import OVERLOAD_CODES, code_of, is_transient
+from saferetry._idempotency.attempt import Attempt, replay_keeps_diverging
+from saferetry._idempotency.model import Committed, Failed, Failure
+from saferetry._identity.call import CallIdentity
 from saferetry._kafka.batch import Delivery, MessageBatch
 from saferetry._kafka.blocking import StepRunner
 from saferetry._kafka.buffer import MessageBuffer
@@ -19,16 +24,12 @@ from saferetry._kafka.dead_letters import DeadLetterProducer
 from saferetry._kafka.messages import offset_of
 from saferetry._kafka.offsets import OffsetMovedError, OffsetStore
 from saferetry._kafka.topic import Topic
-from saferetry._steps import jittered
+from saferetry._retry.client_state import state_of
+from saferetry._steps import backoff
+from saferetry._transaction.budget import RetryBudget
 from saferetry.errors import KeyReusedError, SafeRetryError
-from saferetry.records.entries import Record
-from saferetry.records.once import Executions, Failure, is_hopeless
-from saferetry.records.patience import Patience
-from saferetry.records.troubles import End, code_of, is_passing
 
 # All durations are in seconds.
-_INITIAL_BACKOFF = 0.001
-_MAX_BACKOFF = 0.5
 _PAUSE_DURATION = 1.0  # before a message that cannot be processed now is retried
 _PAUSE_WARNING_INTERVAL = 60.0
 _FLUSH_INTERVAL = 1.0  # between offset updates while handlers write nothing
@@ -37,9 +38,6 @@ _IDLE_CHECK_INTERVAL = 60.0  # between checks of an idle partition's stored offs
 # A round is the series of attempts between two pauses. A message counts as failed after this many
 # rounds have ended in a transient error that no outage explains.
 _MAX_FAILED_ROUNDS = 10
-
-# Newer servers report overload with these codes and no error label.
-_OVERLOAD_CODES = (462, 509)
 
 _log = logging.getLogger("saferetry")
 
@@ -63,7 +61,7 @@ class Partition:
         self,
         topic: Topic,
         store: OffsetStore,
-        client: Any,
+        client: AnyClient,
         run_steps: StepRunner,
         dead_letters: DeadLetterProducer | None,
     ) -> None:
@@ -80,7 +78,7 @@ class Partition:
         self._run_steps = run_steps
         self._dead_letters = dead_letters
         self._is_revoked = False
-        self._budget = Patience(0.0)
+        self._budget = RetryBudget(0.0)
         # The first unprocessed offset. It runs ahead of the stored one if handlers write nothing.
         self._position = store.next_offset or 0
         # Shrinks after a failed batch, and grows again with each success.
@@ -126,7 +124,7 @@ class Partition:
     def revoke(self) -> None:
         """Let the batch in flight finish, but start no other batch or retry. Thread-safe."""
         self._is_revoked = True
-        self._budget.end()
+        self._budget.cancel()
 
     def process(self) -> None:
         """Process the next batch or, if there is none, check whether the stored offset has moved.
@@ -216,7 +214,7 @@ class Partition:
         self, function: Callable[..., object], deliveries: Sequence[Delivery]
     ) -> MessageBatch:
         key = f"{self.store}/{offset_of(self.buffer.first)}"
-        identity = Record(self.store.app, self.topic.handler.name, key, b"")
+        identity = CallIdentity(self.store.app, self.topic.handler.name, key)
         return MessageBatch(identity, self._client, function, deliveries)
 
     def _execute(self, batch: MessageBatch) -> Exception | None:
@@ -227,29 +225,29 @@ class Partition:
         Raises:
             OffsetMovedError: The stored offset has changed.
         """
-        self._budget = Patience(self._client._saferetry.record_ms / 1000)
+        self._budget = RetryBudget(state_of(self._client).settings.record_ms / 1000)
         while True:
             if self.topic.uses_transaction:
-                attempt = Executions(batch, self._client, self.store, self._budget).execute()
+                attempt = Attempt(batch, self._client, self.store, self._budget).run()
             else:
                 attempt = batch.call_without_transaction()
-            outcome, value = self._run_steps(attempt)
-            if outcome is End.COMMIT:
-                self._on_committed(batch, stored_offset=value)
+            outcome = self._run_steps(attempt)
+            if isinstance(outcome, Committed):
+                self._on_committed(batch, stored_offset=outcome.result)
                 return None
 
-            error: Exception | None = value
+            error = cast("Exception | None", outcome.error)
             # The transaction may have been committed despite the error.
             self._run_steps(self.store.check_unchanged())
             if (
-                outcome is not End.AGAIN
+                isinstance(outcome, Failed)
                 or len(batch.deliveries) > 1
-                or not self._budget.left
-                or is_hopeless(error, batch.attempts)
+                or not self._budget.remaining
+                or replay_keeps_diverging(error, batch.attempts)
             ):
                 return error
             self._emit("again", error)
-            time.sleep(jittered(batch.attempts, _INITIAL_BACKOFF, _MAX_BACKOFF))
+            time.sleep(backoff(batch.attempts))
 
     def _on_committed(self, batch: MessageBatch, stored_offset: int | None) -> None:
         """Move past a successful batch; `stored_offset` is None if it did not store an offset."""
@@ -276,10 +274,12 @@ class Partition:
     def _is_external(self, exc: Exception) -> bool:
         """Return whether an error is due to an outage, overload or another consumer."""
         external_errors = (ConnectionFailure, OffsetMovedError, *self.topic.handler.retry_on)
-        return isinstance(exc, external_errors) or code_of(exc) in _OVERLOAD_CODES
+        return isinstance(exc, external_errors) or code_of(exc) in OVERLOAD_CODES
 
     def _may_start_another_round(self, exc: Exception) -> bool:
-        return self._failed_rounds < _MAX_FAILED_ROUNDS and is_passing(exc, has_worked=True)
+        return self._failed_rounds < _MAX_FAILED_ROUNDS and is_transient(
+            exc, has_authenticated=True
+        )
 
     def _pause(self, exc: Exception) -> None:
         """Suspend processing briefly, leaving the worker free for other partitions."""
@@ -333,7 +333,7 @@ class Partition:
         failure = Failure(
             handler=self.topic.handler.name,
             key=f"{self.store}/{offset}",
-            arguments={self.topic.handler.parameter: message},
+            arguments={self.topic.handler.first_parameter: message},
             exception=exc,
             attempts=attempts,
         )
@@ -385,6 +385,6 @@ class Partition:
 
     def _emit(self, kind: events.Kind, exc: Exception | None = None) -> None:
         seconds = self.seconds_in_flight or 0.0
-        events.tell(
+        events.emit(
             kind, app=self.store.app, handler=self.topic.handler.name, seconds=seconds, exc=exc
         )

@@ -7,9 +7,9 @@ import threading
 import tenacity
 from confluent_kafka import KafkaException
 
+from saferetry._error_codes import is_transient
 from saferetry._kafka.offsets import OffsetMovedError
 from saferetry.errors import SafeRetryError
-from saferetry.records.troubles import is_passing
 
 _MAX_BACKOFF = 1.0  # seconds
 
@@ -26,7 +26,7 @@ def is_broker_unavailable(exc: BaseException) -> bool:
 
 def is_retryable(exc: BaseException) -> bool:
     """Return whether a failed request to MongoDB or Kafka may succeed if it is repeated."""
-    return is_passing(exc) or is_broker_unavailable(exc) or isinstance(exc, OffsetMovedError)
+    return is_transient(exc) or is_broker_unavailable(exc) or isinstance(exc, OffsetMovedError)
 
 
 def retry_until(stopping: threading.Event, timeout: float | None = None) -> tenacity.Retrying:

@@ -6,8 +6,9 @@ import contextlib
 import signal
 import threading
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
 
+from saferetry._driver.types import AnyClient
+from saferetry._idempotency.store import RecordStore
 from saferetry._kafka.blocking import step_runner_for
 from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.consumer import GroupConsumer
@@ -16,7 +17,7 @@ from saferetry._kafka.partition import Partition
 from saferetry._kafka.retries import is_retryable, retry_until
 from saferetry._kafka.streak import FailureStreak
 from saferetry._kafka.topic import Topic
-from saferetry.records.entries import Entries
+from saferetry._retry.client_state import state_of
 
 _IDLE_WAIT = 0.05  # seconds after which an idle worker checks the partitions again
 
@@ -39,8 +40,8 @@ class Runner:
     def __init__(
         self,
         app: str,
-        client: Any,
-        records: Entries,
+        client: AnyClient,
+        records: RecordStore,
         topics: Iterable[Topic],
         kafka: str | Mapping[str, object],
         workers: int,
@@ -108,7 +109,9 @@ class Runner:
 
     def _prepare_storage(self) -> None:
         """Set up the idempotency records, which also rejects standalones, and the streaks."""
-        retrying = retry_until(self._stopping, timeout=self._client._saferetry.record_ms / 1000)
+        retrying = retry_until(
+            self._stopping, timeout=state_of(self._client).settings.record_ms / 1000
+        )
         retrying(lambda: self._run_steps(self._records.prepare()))
         for topic in self._topics:
             topic.failure_streak = FailureStreak(self._collection, self._config.app, topic.name)

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
 
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 
+from saferetry._driver.types import AnyClient
 from saferetry._kafka.assignment import load_offsets, tagged_offset
 from saferetry._kafka.cluster import REQUEST_TIMEOUT
 from saferetry._kafka.offsets import OffsetStore, offsets_collection
-from saferetry._steps import play
+from saferetry._steps import run
 from saferetry._validation import require
 from saferetry.errors import SafeRetryError
 
@@ -22,30 +22,30 @@ class Position:
     """An app's position in one partition.
 
     Attributes:
-        progress: The offset stored in MongoDB.
-        oldest: The earliest offset that Kafka still retains.
+        store: The offset stored in MongoDB.
+        earliest: The earliest offset that Kafka still retains.
         end: The offset that the next produced message will get.
         committed: The consumer group's offset in Kafka, if it has one.
     """
 
-    progress: OffsetStore
-    oldest: int
+    store: OffsetStore
+    earliest: int
     end: int
     committed: int | None
 
     def __str__(self) -> str:
         return (
-            f"{self.progress}: next {self.progress.next_offset}, "
-            f"committed {self.committed}, earliest {self.oldest}"
+            f"{self.store}: next {self.store.next_offset}, "
+            f"committed {self.committed}, earliest {self.earliest}"
         )
 
     @property
     def next(self) -> int | None:
         """The first unprocessed offset, or None if the app has never consumed the partition."""
-        stored = self.progress.next_offset
+        stored = self.store.next_offset
         return self.committed if stored is None else stored
 
-    def target(self, start: str) -> int:
+    def resolve_target(self, start: str) -> int:
         """Resolve "earliest", "committed" or a number to an offset in this partition.
 
         Raises:
@@ -55,24 +55,24 @@ class Position:
             if self.committed is not None:
                 return self.committed
             # Without a committed offset, the position stays as it is.
-            return self.oldest if self.next is None else self.next
+            return self.earliest if self.next is None else self.next
 
         require(
             start == "earliest" or start.isdecimal(),
             f"the offset must be a number, earliest or committed, not {start!r}",
         )
-        offset = self.oldest if start == "earliest" else max(self.oldest, int(start))
+        offset = self.earliest if start == "earliest" else max(self.earliest, int(start))
         # The Tansu broker counts batches instead of messages, so its watermark can be too low.
         end = max(self.end, self.next or 0)
         require(
             offset <= end,
-            f"{self.progress} ends at {end}: offset {offset} would skip future messages",
+            f"{self.store} ends at {end}: offset {offset} would skip future messages",
         )
         return offset
 
 
 def positions(
-    client: Any, database: str, app: str, topic: str, kafka: Mapping[str, str]
+    client: AnyClient, database: str, app: str, topic: str, kafka: Mapping[str, str]
 ) -> Iterator[Position]:
     """Yield an app's position in each partition of a topic, using a sync MongoDB client.
 
@@ -85,25 +85,25 @@ def positions(
         partitions = [TopicPartition(topic, number) for number in sorted(metadata.partitions)]
         require(partitions, f"there is no topic {topic!r} at {kafka.get('bootstrap.servers')}")
         collection = offsets_collection(client, database)
-        for store, committed in load_offsets(consumer, partitions, kafka, app, collection, play):
-            oldest, end = consumer.get_watermark_offsets(committed, timeout=REQUEST_TIMEOUT)
+        for store, committed in load_offsets(consumer, partitions, kafka, app, collection, run):
+            earliest, end = consumer.get_watermark_offsets(committed, timeout=REQUEST_TIMEOUT)
             committed_offset = committed.offset if committed.offset >= 0 else None
-            yield Position(store, oldest, end, committed_offset)
+            yield Position(store, earliest, end, committed_offset)
     except KafkaException as exc:
         raise SafeRetryError(f"Kafka: {exc.args[0].str()}") from exc
     finally:
         consumer.close()
 
 
-def go_to(targets: Mapping[Position, int], app: str, kafka: Mapping[str, str]) -> None:
+def set_offsets(targets: Mapping[Position, int], app: str, kafka: Mapping[str, str]) -> None:
     """Overwrite an app's stored offsets, and commit them to Kafka.
 
     Without the commit, the old offset in Kafka could be mistaken for a later reset by a tool.
     """
     offsets = []
     for position, offset in targets.items():
-        play(position.progress.overwrite(offset))
-        offsets.append(tagged_offset(position.progress, offset))
+        run(position.store.overwrite(offset))
+        offsets.append(tagged_offset(position.store, offset))
 
     consumer = Consumer({**kafka, "group.id": app})
     # Kafka rejects the commit while a consumer is running, but that one then commits it itself.

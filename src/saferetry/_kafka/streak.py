@@ -8,17 +8,17 @@ It is stored next to the offsets, in `saferetry_progress`:
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 from pymongo import ReturnDocument
 
+from saferetry._driver.types import AnyCollection
 from saferetry._steps import Steps
 
 
 class FailureStreak:
     """Counts a topic's consecutive failed messages across partitions, consumers and restarts."""
 
-    def __init__(self, collection: Any, app: str, topic: str) -> None:
+    def __init__(self, collection: AnyCollection, app: str, topic: str) -> None:
         self._collection = collection
         self._id = {"app": app, "topic": topic}
         # Saves a write for each successful batch. An earlier process may have left a streak.

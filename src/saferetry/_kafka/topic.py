@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any
 
+from saferetry._idempotency.handler import Handler
 from saferetry._kafka.streak import FailureStreak
 
 
@@ -25,7 +25,7 @@ class Topic:
     """
 
     name: str
-    handler: Any
+    handler: Handler
     max_batch_size: int
     takes_list: bool
     dead_letters: str | None

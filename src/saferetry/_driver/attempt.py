@@ -1,0 +1,110 @@
+"""The driver's retry object, extended so that it can resend a command after it has given up."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from pymongo import helpers_shared
+from pymongo.asynchronous import mongo_client as async_client
+from pymongo.synchronous import mongo_client as sync_client
+
+from saferetry._driver.backend import backend_of, is_async
+from saferetry._driver.bulk import Bulk
+from saferetry._driver.connection import Connection
+from saferetry._driver.operation import Operation
+from saferetry._driver.session import CommandObserver
+from saferetry._driver.types import AnyClient, AnySession
+from saferetry._steps import Steps
+
+# The codes of the retryable reads and writes specifications. Errors of reads carry no label.
+RETRYABLE_CODES: frozenset[int] = helpers_shared._RETRYABLE_ERROR_CODES
+
+
+class DriverAttempt:
+    """Mixin for PyMongo's `_ClientConnectionRetryable`; create one with `new_attempt`.
+
+    Attributes:
+        run: sends the operation. The first call includes the driver's own retry.
+        was_sent: reset before each server selection, for the observer to set. While it is false,
+            an error comes from connecting and says nothing about the operation.
+    """
+
+    run: Callable[[], Any]
+    was_sent = False
+    _had_txn_number = False
+
+    # The driver's attributes.
+    _client: AnyClient
+    _session: Any
+    _func: Any
+    _is_read: bool
+    _retryable: bool
+    _last_error: Exception | None
+
+    def __init__(self, operation: Operation, observer: CommandObserver) -> None:
+        super().__init__(operation.client, **operation._arguments)  # type: ignore[call-arg]  # mixin
+        self._session.observer = observer
+        self._wrapped_bulk = operation.bulk
+        self._send = self._func
+        self._needs_txn_number = self._retryable
+        if not self._is_read:
+            self._func = self._send_write
+
+    @property
+    def previous_error(self) -> Exception | None:
+        """The error that caused the latest retry. The error of that retry may hide it."""
+        return self._last_error
+
+    def select_server(self) -> Any:
+        """Wait until a suitable server is known; the async client returns an awaitable."""
+        return self._get_server()
+
+    def prepare_resend(self, error: Exception) -> None:
+        """Make the next `run` a single attempt at the same command, with the same `txnNumber`."""
+        self._retryable = self._is_read  # for a retryable write, `run` takes a new txnNumber
+        self._retrying = True
+        self._attempt_number = 1
+        self._last_error = error
+
+    def close(self) -> None:
+        """Break the reference cycles, which would keep a cursor and its session alive."""
+        self._session.observer = None
+        self._func = None
+        self._last_error = None
+
+    def _get_server(self) -> Any:
+        self.was_sent = False
+        return super()._get_server()  # type: ignore[misc]  # mixin
+
+    def _send_write(self, session: AnySession, conn: Any, is_retryable: bool) -> Any:  # noqa: FBT001
+        # PyMongo 4.9 to 4.20 omits the txnNumber while another thread's error has the server
+        # marked unknown, because it consults the server description and not the connection.
+        if not is_retryable:
+            is_retryable = self._had_txn_number or (
+                self._needs_txn_number and Connection(conn).supports_retryable_writes
+            )
+        self._retryable = is_retryable
+        self._had_txn_number = is_retryable
+        bulk = self._wrapped_bulk
+        if is_retryable and bulk is not None and bulk.is_amid_ordered_updates:
+            return backend_of(self._client).run(self._resume_updates(bulk, session, conn))
+        return self._send(session, conn, is_retryable)
+
+    def _resume_updates(self, bulk: Bulk, session: AnySession, conn: Any) -> Steps[Any]:
+        yield from bulk.neutralize_no_ops(session, conn)
+        return (yield lambda: self._send(session, conn, True))
+
+
+def _mixed_into(base: type) -> type[DriverAttempt]:
+    return type("DriverAttempt", (DriverAttempt, base), {})
+
+
+_SyncAttempt = _mixed_into(sync_client._ClientConnectionRetryable)
+_AsyncAttempt = _mixed_into(async_client._ClientConnectionRetryable)
+
+
+def new_attempt(operation: Operation, observer: CommandObserver) -> DriverAttempt:
+    """Prepare an operation that has an implicit session, and show its commands to the observer."""
+    attempt_class = _AsyncAttempt if is_async(operation.client) else _SyncAttempt
+    return attempt_class(operation, observer)

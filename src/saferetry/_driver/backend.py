@@ -1,0 +1,47 @@
+"""Selects how steps are run: directly for `MongoClient`, as a coroutine for `AsyncMongoClient`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import pymongo
+
+from saferetry import _steps
+from saferetry._driver.types import AnyClient
+from saferetry._steps import Steps
+
+
+@dataclass(frozen=True, slots=True)
+class Backend:
+    """PyMongo's sync or async API.
+
+    Attributes:
+        run: runs steps and returns their result, or an awaitable of it for the async API.
+        run_shielded: the same, but the steps continue if the calling task is cancelled.
+    """
+
+    run: Callable[[Steps[Any]], Any]
+    run_shielded: Callable[[Steps[Any]], Any]
+
+
+SYNC = Backend(run=_steps.run, run_shielded=_steps.run)
+ASYNC = Backend(run=_steps.run_async, run_shielded=_steps.run_shielded)
+
+
+def backend_of(client: AnyClient) -> Backend:
+    """Return the backend that a client belongs to."""
+    return ASYNC if isinstance(client, pymongo.AsyncMongoClient) else SYNC
+
+
+def is_async(client: AnyClient) -> bool:
+    """Return whether a client is an `AsyncMongoClient`."""
+    return isinstance(client, pymongo.AsyncMongoClient)
+
+
+def event_loop_of(client: AnyClient) -> asyncio.AbstractEventLoop | None:
+    """Return the running event loop that an `AsyncMongoClient` is tied to, if any."""
+    loop = client._loop
+    return loop if loop is not None and loop.is_running() else None

@@ -1,0 +1,142 @@
+"""Makes the operations in a handler's context join its transaction without `session=`.
+
+PyMongo's `ClientSession.bind` comes close. However, it rejects every operation of another client,
+even one on another cluster. In 4.17 to 4.20 it also ignores the transaction's write concern and
+read preference, so that each write fails with InvalidOptions if the URI has `w=majority`.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar, copy_context
+from typing import Any, Protocol
+
+import pymongo
+from pymongo import common
+from wrapt import wrap_function_wrapper
+
+from saferetry._driver.backend import is_async
+from saferetry._driver.operation import Operation
+from saferetry._driver.types import AnyClient, AnySession
+from saferetry._steps import Steps, run, run_async
+from saferetry.errors import RefusedInRecordError
+
+
+class AmbientTransaction(Protocol):
+    """A handler's transaction, as the clients see it."""
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether it is committed or aborted. A task may outlive the handler that started it."""
+
+    def session_for(self, client: AnyClient) -> AnySession | None:
+        """Return the session for an operation of this client, or None to run it outside.
+
+        Raises:
+            RefusedInRecordError: the operation would have to join the transaction, but cannot.
+        """
+
+    def refuse(self, what: str, remedy: str) -> RefusedInRecordError:
+        """Return the error for something that cannot join, and rule out the commit."""
+
+    def write_count(self, scope: object) -> int:
+        """Return how many writes the handler, or a call nested in it, has made."""
+
+
+current_transaction: ContextVar[AmbientTransaction | None] = ContextVar(
+    "saferetry_transaction", default=None
+)
+
+
+class StatementExecutor(AmbientTransaction, Protocol):
+    """A transaction that runs the driver's operations."""
+
+    def execute(self, operation: Operation) -> Steps[Any]:
+        """Run an operation as a statement of the transaction, and return its result."""
+
+
+@functools.cache
+def install_binding() -> None:
+    """Patch PyMongo's client classes, once. Operations outside handlers are unaffected."""
+    for client in ("MongoClient", "AsyncMongoClient"):
+        wrap_function_wrapper(pymongo, f"{client}._get_bound_session", _get_bound_session)
+    for option in ("_write_concern_for", "_read_preference_for"):
+        wrap_function_wrapper(common, f"BaseObject.{option}", _get_option)
+
+
+def _get_bound_session(
+    original: Callable[[], AnySession | None], client: AnyClient, _args: object, _kwargs: object
+) -> AnySession | None:
+    transaction = current_transaction.get()
+    if transaction is None or (session := transaction.session_for(client)) is None:
+        return original()
+    if original() is not None:
+        raise refuse_own_session(transaction)
+    return session
+
+
+def _get_option(
+    original: Callable[[AnySession | None], object],
+    target: Any,
+    args: tuple[AnySession | None],
+    _kwargs: object,
+) -> object:
+    (session,) = args
+    if session is None and current_transaction.get() is not None:
+        is_client = isinstance(target, pymongo.MongoClient | pymongo.AsyncMongoClient)
+        client = target if is_client else getattr(target, "database", target).client
+        session = client._get_bound_session()
+    return original(session)
+
+
+def refuse_own_session(transaction: AmbientTransaction) -> RefusedInRecordError:
+    """Return the error for an operation that brings its own session into a handler."""
+    return transaction.refuse(
+        "an operation with an explicit session",
+        "all operations of the handler are in one transaction already",
+    )
+
+
+def bound_session(client: AnyClient) -> AnySession | None:
+    """Return the session that an operation without `session=` would join here."""
+    # Looked up on the class, because the in-memory client does not inherit the method.
+    client_class: Any = client.__class__
+    session: AnySession | None = client_class._get_bound_session(client)
+    return session
+
+
+def attach_transaction(session: AnySession, transaction: AmbientTransaction) -> None:
+    """Mark a session as that of a handler's transaction."""
+    session.handler_transaction = transaction  # type: ignore[union-attr]  # our own attribute
+
+
+def transaction_of(session: AnySession | None) -> StatementExecutor | None:
+    """Return the handler's transaction that a session belongs to, if any."""
+    return getattr(session, "handler_transaction", None)
+
+
+@contextmanager
+def outside_transaction() -> Iterator[None]:
+    """Keep the operations in this block out of the current handler's transaction."""
+    token = current_transaction.set(None)
+    try:
+        yield
+    finally:
+        current_transaction.reset(token)
+
+
+def run_outside_transaction(steps: Steps[Any], client: AnyClient) -> Any:
+    """Run steps with no current transaction; the async client returns an awaitable."""
+    if is_async(client):
+        return _run_outside_async(steps)
+    # A copy, because an exception from a signal handler could leave the original changed.
+    context = copy_context()
+    context.run(current_transaction.set, None)
+    return context.run(run, steps)
+
+
+async def _run_outside_async(steps: Steps[Any]) -> Any:
+    with outside_transaction():
+        return await run_async(steps)

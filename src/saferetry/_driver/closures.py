@@ -1,0 +1,24 @@
+"""Access to the variables that the driver's send functions have captured.
+
+`_retry_internal` receives only a closure. The collection, the query and a bulk write's running
+result can be reached in no other way.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+
+def captured(function: Callable[..., Any], name: str) -> Any:
+    """Return a captured variable, or None if the function has none of this name."""
+    names = function.__code__.co_freevars
+    if function.__closure__ is None or name not in names:
+        return None
+    return function.__closure__[names.index(name)].cell_contents
+
+
+def rebind(function: Callable[..., Any], name: str, value: object) -> None:
+    """Assign to a captured variable, for the function and for the frame that created it."""
+    cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+    cells[name].cell_contents = value

@@ -1,0 +1,35 @@
+"""A read-only view of a pooled connection."""
+
+from __future__ import annotations
+
+from typing import Any
+
+
+class Connection:
+    """The connection on which a command is sent."""
+
+    __slots__ = ("_raw",)
+
+    def __init__(self, raw: Any) -> None:
+        self._raw = raw
+
+    @property
+    def address(self) -> tuple[str, int | None]:
+        """The server's host and port."""
+        host, port = self._raw.address
+        return host, port
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the driver has closed the socket."""
+        return bool(self._raw.closed)
+
+    @property
+    def supports_retryable_writes(self) -> bool:
+        """Whether the server is a replica set member or a mongos."""
+        return bool(self._raw.is_repl or self._raw.is_mongos)
+
+    @property
+    def max_wire_version(self) -> int:
+        """The newest wire protocol version that the server speaks."""
+        return int(self._raw.max_wire_version)

@@ -1,0 +1,57 @@
+"""The methods of PyMongo's clients that saferetry overrides."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from saferetry._driver.operation import Operation
+from saferetry._driver.session import new_session
+from saferetry._driver.types import AnyClient, AnySession, Document
+
+
+class ClientHooks:
+    """Mixin for PyMongo's clients that passes every operation to `_dispatch`."""
+
+    def _dispatch(self, operation: Operation) -> Any:
+        """Run an operation; the async client returns an awaitable."""
+        raise NotImplementedError
+
+    def _start_session(self: Any, implicit: bool, **options: Any) -> Any:  # noqa: FBT001
+        return new_session(self, options, implicit=implicit)
+
+    def _retry_internal(
+        self: Any, func: Any, session: Any, bulk: Any, operation: Any, **arguments: Any
+    ) -> Any:
+        arguments.update(func=func, session=session, bulk=bulk, operation=operation)
+        driver_send = super()._retry_internal  # type: ignore[misc]  # mixin
+        return self._dispatch(Operation(self, driver_send, arguments))
+
+
+@contextmanager
+def intercept_replies(client: AnyClient, on_reply: Callable[[Document], None]) -> Iterator[None]:
+    """Call a function with each command whose reply has arrived, before the driver reads it.
+
+    What the function raises takes the place of the reply. This also works on a plain client.
+    """
+    from unittest import mock  # noqa: PLC0415 - only tests get here
+
+    commands: dict[int, Document] = {}  # the latest one, by the `id` of its session
+    send: Any = client._send_cluster_time
+    receive: Any = client._process_response
+
+    def before_send(command: Document, session: AnySession | None) -> None:
+        commands[id(session)] = command
+        send(command, session)
+
+    def before_receive(reply: Document, session: AnySession | None) -> Any:
+        if command := commands.get(id(session)):
+            on_reply(command)
+        return receive(reply, session)
+
+    with (
+        mock.patch.object(client, "_send_cluster_time", before_send),
+        mock.patch.object(client, "_process_response", before_receive),
+    ):
+        yield

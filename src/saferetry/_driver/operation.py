@@ -1,0 +1,118 @@
+"""One read or write, as it arrives at the driver's `_retry_internal`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from bson.codec_options import CodecOptions
+from bson.errors import BSONError
+
+from saferetry._driver.bulk import Bulk
+from saferetry._driver.closures import captured
+from saferetry._driver.types import AnyClient, AnyCollection, AnySession
+from saferetry._steps import Steps
+
+# What the driver raises when it cannot encode a command or decode a reply.
+CODEC_ERRORS = (BSONError, OverflowError, RecursionError, TypeError, ValueError)
+
+TRANSACTION_ENDS = ("commitTransaction", "abortTransaction")
+
+
+class Operation:
+    """A driver operation that has not been sent yet. It may consist of several commands.
+
+    Args:
+        client: the client that runs it.
+        driver_send: the driver's own `_retry_internal`.
+        arguments: the keyword arguments for that method.
+
+    Attributes:
+        name: the operation's name, such as "insert".
+        session: its implicit or explicit session; None for an unacknowledged write.
+        is_read: whether the driver treats it as a read, as it does `db.command`, `$out` and
+            `$merge`.
+        bulk: the bulk write, if it is a collection's.
+        is_client_bulk: whether it is `MongoClient.bulk_write`.
+    """
+
+    def __init__(
+        self, client: AnyClient, driver_send: Callable[..., Any], arguments: dict[str, Any]
+    ) -> None:
+        self.client = client
+        self.name: str = arguments["operation"]
+        self.session: AnySession | None = arguments["session"]
+        self.is_read: bool = arguments.get("is_read", False)
+        self.bulk: Bulk | None = None
+        self.is_client_bulk = False
+        self._driver_send = driver_send
+        self._arguments = arguments
+        self._closure = arguments["func"]
+        if hasattr(arguments["bulk"], "collection"):
+            self.bulk = Bulk(arguments["bulk"], self._closure)
+            arguments["func"] = self.bulk.send
+        elif arguments["bulk"] is not None:
+            self.is_client_bulk = True
+
+    def __str__(self) -> str:
+        return getattr(self.name, "value", self.name)  # newer drivers pass a string enum
+
+    @property
+    def has_explicit_session(self) -> bool:
+        """Whether its session was started by the application or for a handler."""
+        return self.session is not None and not self.session._implicit
+
+    @property
+    def is_retryable(self) -> bool:
+        """Whether it is a retryable read or write according to the driver."""
+        return bool(self._arguments.get("retryable"))
+
+    @property
+    def is_run_command(self) -> bool:
+        """Whether it is `Database.command`."""
+        return bool(self._arguments.get("is_run_command"))
+
+    @property
+    def is_aggregate_write(self) -> bool:
+        """Whether it is an aggregation with `$out` or `$merge`."""
+        return bool(self._arguments.get("is_aggregate_write"))
+
+    @property
+    def uses_cursor(self) -> bool:
+        """Whether it belongs to a cursor, which keeps the session for its later batches."""
+        return self.name in ("find", "aggregate", "getMore")
+
+    @property
+    def collection(self) -> AnyCollection:
+        """The collection that a write targets."""
+        return self.bulk.collection if self.bulk is not None else captured(self._closure, "self")
+
+    @property
+    def codec_options(self) -> CodecOptions[Any]:
+        """The options with which its commands are encoded."""
+        owner = captured(self._closure, "self")
+        return (self.client if owner is None else owner).codec_options
+
+    def disable_exhaust(self) -> None:
+        """Make an exhaust cursor request each batch: after a replay it would wait for ever."""
+        query = captured(self._closure, "operation")
+        if hasattr(query, "exhaust"):
+            query.exhaust = False
+
+    def send(self) -> Any:
+        """Run it as plain PyMongo would; the async client returns an awaitable."""
+        return self._driver_send(**self._arguments)
+
+    def send_without_session(self) -> Any:
+        """Run it like `send`, but outside its session and transaction."""
+        return self._driver_send(**{**self._arguments, "session": None})
+
+    def send_with_implicit_session(self) -> Steps[Any]:
+        """Dispatch it again, as if the application had started it without a session."""
+        session = self.client._start_session(implicit=True, causal_consistency=False)
+        arguments = {**self._arguments, "func": self._closure, "session": session}
+        try:
+            return (yield partial(self.client._retry_internal, **arguments))
+        finally:
+            yield session.end_session

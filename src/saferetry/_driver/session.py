@@ -1,0 +1,107 @@
+"""Sessions that show each command and reply to an observer, and control of their server state."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+from pymongo.asynchronous import client_session as async_session
+from pymongo.asynchronous import mongo_client as async_client
+from pymongo.client_session import SessionOptions  # type: ignore[attr-defined]  # public
+from pymongo.errors import AutoReconnect
+from pymongo.synchronous import client_session as sync_session
+from pymongo.synchronous import mongo_client as sync_client
+
+from saferetry._driver.backend import is_async
+from saferetry._driver.connection import Connection
+from saferetry._driver.types import AnyClient, AnySession, Command, Document
+
+
+class CommandObserver(Protocol):
+    """Sees the traffic of one session."""
+
+    def on_command(self, command: Command, connection: Connection, *, is_retryable: bool) -> None:
+        """Inspect or change a command before it is encoded; an exception keeps it from being sent.
+
+        Args:
+            command: the command. The members of a bulk write are not in it.
+            connection: where it will be sent.
+            is_retryable: whether it is a retryable write, and so has a `txnNumber` of its own.
+        """
+
+    def on_reply(self, reply: Document) -> None:
+        """Inspect a reply, including an error reply."""
+
+
+def _observable(base: Any) -> Any:
+    """Derive the observable session class from the driver's sync or async session class."""
+
+    class Session(base):  # type: ignore[misc]  # the base class varies
+        observer: CommandObserver | None = None
+
+        def _apply_to(
+            self,
+            command: Command,
+            is_retryable: bool,  # noqa: FBT001 - the driver's signature
+            read_preference: Any,
+            conn: Any,
+        ) -> None:
+            needs_sessions = is_retryable or not self._implicit
+            if self.observer is not None and needs_sessions and not conn.supports_sessions:
+                # The driver would raise a permanent "sessions are not supported".
+                raise AutoReconnect("this member is no longer primary and not yet secondary")
+            super()._apply_to(command, is_retryable, read_preference, conn)
+            if self.observer is not None:
+                self.observer.on_command(command, Connection(conn), is_retryable=is_retryable)
+
+        def _materialize(self, logical_session_timeout_minutes: int | None = None) -> None:
+            # At first use the driver swaps its placeholder for a pooled server session, which
+            # drops the dirty flag.
+            before = self._server_session
+            super()._materialize(logical_session_timeout_minutes)
+            if before is not self._server_session and before.dirty:
+                self._server_session.mark_dirty()
+
+        def _process_response(self, reply: Document) -> None:
+            super()._process_response(reply)
+            if self.observer is not None:
+                self.observer.on_reply(reply)
+
+    return Session
+
+
+_SyncSession = _observable(sync_session.ClientSession)
+_AsyncSession = _observable(async_session.AsyncClientSession)
+
+
+def new_session(client: AnyClient, options: Document, *, implicit: bool) -> AnySession:
+    """Create an observable session the way the driver creates its own."""
+    module: Any = sync_client
+    session_class = _SyncSession
+    if is_async(client):
+        module = async_client
+        session_class = _AsyncSession
+    session: AnySession = session_class(
+        client, module._EmptyServerSession(), SessionOptions(**options), implicit
+    )
+    return session
+
+
+def observe(session: AnySession, observer: CommandObserver | None) -> None:
+    """Set or remove the observer of a session that a saferetry client has started."""
+    session.observer = observer  # type: ignore[union-attr]  # see `_observable`
+
+
+def mark_dirty(session: AnySession) -> None:
+    """Keep a session out of the driver's pool, even if it has sent nothing yet.
+
+    A command or `killSessions` that is still in flight would otherwise hit the session's next
+    user. A session that has ended is left alone.
+    """
+    if not session.has_ended:
+        session._server_session.mark_dirty()
+
+
+def restart_transaction(session: AnySession) -> None:
+    """Make the session's next statement start a new transaction with a higher `txnNumber`."""
+    session._start_retryable_write()
+    session._transaction.set_starting()

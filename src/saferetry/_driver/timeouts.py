@@ -1,0 +1,35 @@
+"""Access to the driver's client-side operation timeout (`pymongo.timeout`, `timeoutMS`)."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import pymongo
+from pymongo import _csot
+
+# The argument of the enclosing `pymongo.timeout`, or None. 0 lifts the client's `timeoutMS`.
+enclosing_timeout: Callable[[], float | None] = _csot.get_timeout
+
+# The seconds that the enclosing `pymongo.timeout` has left, or None.
+remaining_timeout: Callable[[], float | None] = _csot.remaining
+
+
+@contextmanager
+def independent_timeout(seconds: float, *, at_least: float | None = None) -> Iterator[None]:
+    """Apply a timeout that may outlast the enclosing `pymongo.timeout`, as clean-up needs.
+
+    Args:
+        seconds: the timeout.
+        at_least: if given, an enclosing timeout shortens this one, but not below this value.
+    """
+    remaining = remaining_timeout()
+    if at_least is not None and remaining is not None:
+        seconds = max(at_least, min(remaining, seconds))
+    token = _csot.DEADLINE.set(math.inf)
+    try:
+        with pymongo.timeout(seconds):
+            yield
+    finally:
+        _csot.DEADLINE.reset(token)

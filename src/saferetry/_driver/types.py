@@ -1,0 +1,27 @@
+"""Types that cover PyMongo's sync and async APIs alike."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, MutableMapping
+from typing import Any, TypeAlias
+
+import pymongo
+from pymongo.asynchronous.client_session import AsyncClientSession
+from pymongo.asynchronous.collection import AsyncCollection
+from pymongo.client_session import ClientSession
+from pymongo.collection import Collection
+
+AnyClient: TypeAlias = pymongo.MongoClient[Any] | pymongo.AsyncMongoClient[Any]
+AnyCollection: TypeAlias = Collection[Any] | AsyncCollection[Any]
+AnySession: TypeAlias = ClientSession | AsyncClientSession
+
+Command: TypeAlias = MutableMapping[str, Any]
+Document: TypeAlias = Mapping[str, Any]
+
+
+def in_session(session: AnySession | None) -> dict[str, Any]:
+    """Return the `session=` keyword argument for a method of `AnyCollection`.
+
+    A type checker cannot see that the session and the collection belong to the same API.
+    """
+    return {"session": session}

@@ -1,0 +1,1 @@
+"""Runs a handler in a transaction that also stores its idempotency record."""

@@ -1,0 +1,78 @@
+"""Snapshots of a call's arguments, so that each attempt starts with the same values."""
+
+from __future__ import annotations
+
+import copy
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Mapping
+from typing import Any, TypeVar
+
+from bson import SON
+
+from saferetry._driver.topology import namespace_of
+from saferetry._identity.messages import message_of
+from saferetry._serialization import SCALAR_TYPES
+
+T = TypeVar("T")
+_Container = dict[Any, Any] | list[Any] | deque[Any]
+
+# These are restored in place, so that the caller sees the changes of the final attempt, such as a
+# generated `_id`. Subclasses may have rules of their own, and are copied.
+_RESTORED_IN_PLACE = (dict, OrderedDict, defaultdict, SON, list, deque)
+
+
+class ArgumentSnapshot:
+    """The arguments as they were before the first attempt."""
+
+    def __init__(self, arguments: Mapping[str, Any]) -> None:
+        # Each container with its original items, by the container's `id`.
+        self._containers: dict[int, tuple[_Container, dict[Any, Any]]] = {}
+        self._arguments = {name: self._save(value) for name, value in arguments.items()}
+
+    def restore(self) -> dict[str, Any]:
+        """Reset the caller's containers, and return the arguments for another attempt."""
+        for container, saved in self._containers.values():
+            items = {key: _fresh(item) for key, item in saved.items()}
+            if isinstance(container, list):
+                container[:] = items.values()
+            elif isinstance(container, dict):
+                if list(container) != list(items):  # avoided if possible: others may be reading
+                    container.clear()
+                container.update(items)
+            else:
+                container.clear()
+                container.extend(items.values())
+        return {name: _fresh(value) for name, value in self._arguments.items()}
+
+    def _save(self, value: Any) -> Any:
+        """Return a container itself after saving its items, and a copy of any other value."""
+        if type(value) in SCALAR_TYPES:
+            return value
+        if type(value) is tuple:
+            return tuple(map(self._save, value))
+        if type(value) not in _RESTORED_IN_PLACE:
+            return copy_if_possible(value)
+        if id(value) not in self._containers:
+            saved: dict[Any, Any] = {}
+            self._containers[id(value)] = (value, saved)  # first, because it may contain itself
+            items = value.items() if isinstance(value, dict) else enumerate(value)
+            saved.update({key: self._save(item) for key, item in items})
+        return value
+
+
+def _fresh(saved: Any) -> Any:
+    if type(saved) is tuple:
+        return tuple(map(_fresh, saved))
+    return saved if type(saved) in _RESTORED_IN_PLACE else copy_if_possible(saved)
+
+
+def copy_if_possible(value: T) -> T:
+    """Return a deep copy, or the value itself if it cannot or should not be copied."""
+    if type(value) in SCALAR_TYPES:
+        return value
+    if message_of(value) is not None or namespace_of(value) is not None:
+        return value  # these may refer to a consumer or a client
+    try:
+        return copy.deepcopy(value)
+    except Exception:  # noqa: BLE001 - an object such as a service is passed as it is
+        return value

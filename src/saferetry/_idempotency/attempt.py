@@ -1,0 +1,174 @@
+"""One attempt at a unit of work: run it in a transaction, mark it as complete, and commit."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from pymongo.errors import ConnectionFailure, OperationFailure, PyMongoError
+
+from saferetry._driver.backend import backend_of
+from saferetry._driver.types import AnyClient
+from saferetry._error_codes import UNKNOWN_COMMIT_LABEL, is_transient
+from saferetry._idempotency.model import (
+    AlreadyCompletedError,
+    Committed,
+    CompletionStore,
+    Failed,
+    Outcome,
+    Retry,
+    UnitOfWork,
+)
+from saferetry._serialization import as_stored
+from saferetry._steps import Steps
+from saferetry._transaction.base import Transaction, TransactionProvider
+from saferetry._transaction.budget import RetryBudget
+from saferetry._transaction.context import call_in_transaction
+from saferetry._transaction.state import AttemptAborted
+from saferetry._transaction.transaction import ServerTransaction
+from saferetry.errors import SafeRetryError
+
+_MAX_DIVERGED_REPLAYS = 50
+
+
+class Attempt:
+    """A single run of the user's code.
+
+    Args:
+        work: what to run.
+        client: the app's client.
+        store: where the work is marked as complete.
+        budget: how long statements and the commit may be retried.
+        always_save: mark the work as complete even if it wrote nothing and returned None.
+    """
+
+    def __init__(
+        self,
+        work: UnitOfWork,
+        client: AnyClient,
+        store: CompletionStore,
+        budget: RetryBudget,
+        *,
+        always_save: bool = False,
+    ) -> None:
+        self._work = work
+        self._client = client
+        self._store = store
+        self._always_save = always_save
+        self._transaction = self._new_transaction(budget)
+
+    def _new_transaction(self, budget: RetryBudget) -> Transaction:
+        digest = self._work.identity.digest
+        if isinstance(self._client, TransactionProvider):
+            return self._client._new_transaction(digest, budget)
+        return ServerTransaction(self._client, digest, budget, self._is_completed_elsewhere)
+
+    def run(self) -> Steps[Outcome]:
+        """Run the work and end its transaction."""
+        transaction = self._transaction
+        run_shielded = backend_of(self._client).run_shielded
+        try:
+            outcome = yield from self._run_work()
+        except AttemptAborted:  # raised by one of our own statements, or by the commit
+            outcome = self._outcome_of_abort(None)
+        except GeneratorExit:
+            raise  # no further step can run, so the transaction is left to the reaper
+        except BaseException:
+            yield partial(run_shielded, transaction.abort())
+            raise
+        if not transaction.has_ended:
+            yield partial(run_shielded, transaction.abort(succeeded=isinstance(outcome, Committed)))
+        return outcome
+
+    def _run_work(self) -> Steps[Outcome]:
+        transaction = self._transaction
+        work = self._work
+        yield from transaction.start()
+        result = None
+        raised: BaseException | None = None
+        try:
+            result = yield lambda: call_in_transaction(transaction, work.identity.digest, work.call)
+        except AttemptAborted:
+            pass
+        except BaseExceptionGroup as group:
+            if group.subgroup(AttemptAborted) is None:
+                raised = group
+        except Exception as exc:  # noqa: BLE001 - becomes the outcome
+            raised = exc
+        yield from transaction.join()
+        if transaction.lifecycle.abort_reason is not None:
+            return self._outcome_of_abort(raised)
+        if isinstance(raised, ConnectionFailure):  # from a client of another cluster
+            return Retry(raised)
+        if raised is not None:
+            return Failed(raised)
+        return (yield from self._save_and_commit(result))
+
+    def _save_and_commit(self, result: Any) -> Steps[Outcome]:
+        transaction = self._transaction
+        identity = self._work.identity
+        result = as_stored(result, identity.handler, self._client)
+        try:
+            wrote = transaction.write_count(identity.digest) > 0
+            # A handler that only read may have seen the effects of a call with the same key.
+            only_read = transaction.has_statements and not wrote
+            if only_read and (yield from self._store.find(identity, transaction.session)):
+                return Retry(None)
+            if not wrote and result is None and not self._always_save:
+                return Committed(None)
+            yield from self._store.save(identity, result, transaction.session)
+        except AlreadyCompletedError as exc:
+            return Retry(exc)
+        except PyMongoError as exc:
+            if is_transient(exc):
+                return Retry(exc)
+            raise  # a missing privilege or an oversized record is not the handler's failure
+        yield from transaction.join()
+        try:
+            yield from transaction.commit()
+        except PyMongoError as exc:
+            is_rejected = (
+                type(exc) is OperationFailure
+                and transaction.is_permanent(exc)
+                and not exc.has_error_label(UNKNOWN_COMMIT_LABEL)
+            )
+            # Unless it was rejected, only the store knows whether the commit happened.
+            return Failed(exc) if is_rejected else Retry(exc)
+        return Committed(result)
+
+    def _outcome_of_abort(self, raised: BaseException | None) -> Outcome:
+        """Return the outcome of a doomed transaction; `raised` is the handler's exception."""
+        reason = self._transaction.lifecycle.abort_reason
+        if reason is None or reason.error is None:
+            return Retry(None)
+        if reason.retry:
+            return Retry(reason.error)
+        if raised is not None:
+            return Failed(raised)
+        return Failed(reason.error, was_swallowed=True)
+
+    def _is_completed_elsewhere(self) -> Steps[bool]:
+        try:
+            return (yield from self._store.find(self._work.identity)) is not None
+        except AlreadyCompletedError:
+            return True
+        except (PyMongoError, SafeRetryError):
+            return False  # only a shortcut: saving the record decides
+
+
+def replay_keeps_diverging(error: BaseException | None, attempts: int) -> bool:
+    """Return whether retrying is futile, and if so explain it in a note on the error.
+
+    That is the case if a handler reads something unrepeatable, such as `$sample`, and then catches
+    a server error. The replay after that error never gets the same replies.
+    """
+    if attempts < _MAX_DIVERGED_REPLAYS or not isinstance(error, PyMongoError):
+        return False
+    if is_transient(error, has_authenticated=True):
+        return False
+    error.add_note(
+        "saferetry: this error aborted the transaction. On replay, what the handler had read "
+        "before it was different each time: a random value, the server's time, or data that "
+        "changes constantly. Read it after the statement that fails."
+    )
+    return True

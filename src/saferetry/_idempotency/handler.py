@@ -1,0 +1,133 @@
+"""A decorated function with its validated options."""
+
+from __future__ import annotations
+
+import inspect
+import io
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+from saferetry._driver.backend import is_async
+from saferetry._driver.types import AnyClient
+from saferetry._idempotency.model import Failure
+from saferetry._identity.call import CallIdentity
+from saferetry._identity.fingerprint import FingerprintRule
+from saferetry._identity.keys import Key, KeyRule
+from saferetry._identity.names import HandlerName
+from saferetry._validation import require
+from saferetry.errors import ConfigurationError
+
+Exceptions = type[Exception] | tuple[type[Exception], ...]
+
+
+class Handler:
+    """A function decorated with `App.once` or `App.topic`, which describe the arguments.
+
+    Raises:
+        ConfigurationError: the function or an option is unsuitable.
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        *,
+        key: Key,
+        retry_on: Exceptions,
+        on_failure: Callable[[Failure], Any] | None,
+        same: Sequence[str] | None = None,
+        name: str | None = None,
+    ) -> None:
+        require(
+            inspect.isfunction(function),
+            f"saferetry decorates functions, not {type(function).__name__}: put the decorator next "
+            "to `def`, below other decorators. For a bound method, decorate a function that "
+            "calls it",
+        )
+        self.function = function
+        self.naming = HandlerName(function, name)
+        self.name = self.naming.name
+        self.origin = self.naming.origin
+        self.is_async = inspect.iscoroutinefunction(function)
+        self.on_failure = on_failure
+        self.retry_on = retry_on if isinstance(retry_on, tuple) else (retry_on,)
+        self._validate(retry_on)
+
+        self._signature = inspect.signature(function)
+        parameters = list(self._signature.parameters.values())
+        self._method_signature = self._signature.replace(parameters=parameters[1:])
+        self.first_parameter = parameters[0].name if parameters else ""
+        self.key_rule = KeyRule(key, self._signature, self.origin)
+        self._fingerprint_rule = FingerprintRule(same, key, self._signature, self.origin)
+
+    def _validate(self, retry_on: Exceptions) -> None:
+        function = self.function
+        require(
+            not (inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)),
+            f"{self.origin} is a generator: it would write after the call has returned. "
+            "Return a list",
+        )
+        if self.on_failure is not None:
+            require(
+                callable(self.on_failure)
+                and inspect.iscoroutinefunction(self.on_failure) == self.is_async,
+                f"{self.origin} and its on_failure must both be plain functions, or both "
+                "`async def`",
+            )
+        require(
+            all(isinstance(each, type) and issubclass(each, Exception) for each in self.retry_on),
+            f"{self.origin}: retry_on takes exception types, not {retry_on!r}",
+        )
+
+    def check_client(self, client: AnyClient) -> None:
+        """Refuse a plain function with an `AsyncMongoClient`, and the reverse."""
+        if self.is_async:
+            problem = "is a coroutine function: its app needs an AsyncMongoClient"
+        else:
+            problem = "is a plain function: its app needs a MongoClient"
+        require(self.is_async == is_async(client), f"{self.origin} {problem}")
+
+    def check_takes_one_argument(self) -> None:
+        """Refuse a function that cannot be called with just a message, or a list of them."""
+        try:
+            self._signature.bind(None)
+        except TypeError as exc:
+            raise ConfigurationError(
+                f"{self.origin} must take one argument, the message: {exc}. For a method, decorate "
+                "a function that calls it"
+            ) from exc
+
+    def bind(
+        self, instance: object, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> inspect.BoundArguments:
+        """Match arguments to parameters, leaving out a method's `self` and all defaults.
+
+        Raises:
+            TypeError: the arguments do not fit the signature.
+            ConfigurationError: an argument can be read only once.
+        """
+        signature = self._signature if instance is None else self._method_signature
+        try:
+            bound = signature.bind(*args, **kwargs)
+        except TypeError as exc:
+            raise TypeError(f"{self.origin}: {exc}") from None
+        for name, value in bound.arguments.items():
+            if isinstance(value, Iterator | AsyncIterator | io.IOBase):
+                raise ConfigurationError(
+                    f"{self.origin}: {name} is a {type(value).__name__}, which can be read only "
+                    "once, and the handler may run again: pass a list or bytes"
+                )
+        return bound
+
+    def identify(
+        self, app: str, key: str, instance: object, arguments: Mapping[str, Any]
+    ) -> CallIdentity:
+        """Return the identity of a call; `instance` is a method's object, or None."""
+        name, qualified_name = self.naming.resolve(instance)
+        return CallIdentity(
+            app=app,
+            handler=name,
+            key=key,
+            fingerprint=self._fingerprint_rule.fingerprint_of(arguments),
+            function=qualified_name,
+            databases=self._fingerprint_rule.databases_of(instance),
+        )

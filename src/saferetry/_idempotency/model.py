@@ -1,0 +1,99 @@
+"""The interfaces and outcomes that decorated calls and Kafka messages share."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from saferetry._driver.types import AnySession, Document
+from saferetry._identity.call import CallIdentity
+from saferetry._steps import Steps
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """The argument of an `on_failure` function.
+
+    Attributes:
+        handler: the handler's name.
+        key: the idempotency key, or None if it could not be derived.
+        arguments: the handler's arguments, by parameter name.
+        exception: why the handler failed.
+        attempts: how often it ran.
+    """
+
+    handler: str
+    key: str | None
+    arguments: Mapping[str, Any]
+    exception: Exception
+    attempts: int
+
+
+class AlreadyCompletedError(Exception):
+    """Another attempt has completed the same work in the meantime."""
+
+
+class UnitOfWork(Protocol):
+    """What runs in one transaction: a decorated call, or a batch of Kafka messages."""
+
+    @property
+    def identity(self) -> CallIdentity:
+        """The name of the work."""
+
+    def call(self) -> Any:
+        """Run the user's code; an async handler returns an awaitable."""
+
+
+class CompletionStore(Protocol):
+    """Where completed work is remembered: idempotency records, or a partition's offset."""
+
+    def find(
+        self, identity: CallIdentity, session: AnySession | None = None, /
+    ) -> Steps[Document | None]:
+        """Return the record of completed work, as the majority or the given session sees it.
+
+        Raises:
+            AlreadyCompletedError: the work is complete, and the store keeps no record for it.
+        """
+
+    def save(self, identity: CallIdentity, result: Any, session: AnySession, /) -> Steps[None]:
+        """Mark the work as complete, in the session's transaction.
+
+        Raises:
+            AlreadyCompletedError: it is marked already.
+        """
+
+
+@dataclass(frozen=True, slots=True)
+class Committed:
+    """The attempt succeeded with this result."""
+
+    result: Any
+
+
+@dataclass(frozen=True, slots=True)
+class Retry:
+    """The attempt decided nothing: consult the store, then try again.
+
+    Attributes:
+        error: the cause; None if a concurrent call has completed the work.
+    """
+
+    error: BaseException | None
+
+
+@dataclass(frozen=True, slots=True)
+class Failed:
+    """The attempt failed and was rolled back.
+
+    Attributes:
+        error: the cause.
+        was_swallowed: whether the handler caught this error, which the transaction cannot survive.
+    """
+
+    error: BaseException
+    was_swallowed: bool = False
+
+
+Outcome = Committed | Retry | Failed

@@ -1,0 +1,86 @@
+"""The identity of an idempotent call, and its comparison with a stored record."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass, field
+
+from saferetry._driver.types import AnyClient, Document
+from saferetry._identity.names import is_same_function
+from saferetry._serialization import as_stored
+from saferetry.errors import KeyReusedError
+
+
+@dataclass(slots=True)
+class CallIdentity:
+    """Names a piece of work, and describes it well enough to detect a reused key.
+
+    Attributes:
+        app: the app's name.
+        handler: the handler's name.
+        key: the idempotency key.
+        fingerprint: the hash of the arguments.
+        function: the handler's qualified name; empty if it was named explicitly and so may move.
+        databases: for a method, the databases that its object refers to.
+        digest: a short hash of app, handler and key, which is safe to log.
+    """
+
+    app: str
+    handler: str
+    key: str
+    fingerprint: bytes = b""
+    function: str = ""
+    databases: tuple[str, ...] = ()
+    digest: str = field(init=False)
+
+    def __post_init__(self) -> None:
+        name = f"{self.app}\0{self.handler}\0{self.key}"
+        self.digest = hashlib.sha256(name.encode()).hexdigest()[:16]
+
+    @property
+    def record_id(self) -> dict[str, str]:
+        """The `_id` of the idempotency record."""
+        return {"app": self.app, "handler": self.handler, "key": self.key}
+
+    @property
+    def record_fields(self) -> dict[str, object]:
+        """The fields of the idempotency record that describe the work."""
+        fields: dict[str, object] = {"function": self.function, "arguments": self.fingerprint}
+        if self.databases:
+            fields["databases"] = list(self.databases)
+        return fields
+
+    def check_same_work(self, record: Document, client: AnyClient) -> None:
+        """Compare this call with the record that is stored under its key.
+
+        A missing field matches anything, so that records can be inserted by hand.
+
+        Raises:
+            KeyReusedError: the record is of different work.
+        """
+        # The client's type decoders have been applied to the record, so apply them here too.
+        expected = as_stored(self.record_fields, self.handler, client)
+        stored_function = record.get("function")
+        function = expected["function"]
+        if stored_function and function and not is_same_function(stored_function, function):
+            raise KeyReusedError(
+                f"{self.handler}: {stored_function} has completed this idempotency key, and "
+                f"{function} would get its result. If they are different handlers, give each its "
+                "own name with name=..., or put what distinguishes them into the key. If the "
+                f"handler was only moved, pass name={self.handler!r}"
+            )
+        if record.get("arguments", expected["arguments"]) != expected["arguments"]:
+            raise KeyReusedError(
+                f"{self.handler}: this idempotency key was used before with other arguments, or "
+                "the function's parameters, defaults or key have changed since. A key names one "
+                "piece of work: put what distinguishes the calls into it, or list the parameters "
+                "that must be equal with same=(...)"
+            )
+        stored_databases = set(record.get("databases", ()))
+        databases = set(self.databases)
+        # A subset matches, because an object may open some of its databases lazily.
+        if not (stored_databases <= databases or databases <= stored_databases):
+            raise KeyReusedError(
+                f"{self.handler}: an object with another database has used this idempotency key. "
+                "Put the tenant into the key"
+            )

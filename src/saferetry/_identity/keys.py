@@ -1,0 +1,121 @@
+"""Derives the idempotency key of a call from its arguments."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from enum import Enum
+from typing import Any
+from uuid import UUID
+
+from bson import ObjectId
+
+from saferetry._identity.messages import message_of
+from saferetry._validation import require
+
+Key = str | Callable[..., Any] | None
+
+
+class KeyRule:
+    """The `key=` option of a handler.
+
+    Args:
+        key: a parameter's name, a function, or None for the position of a Kafka message.
+        signature: the handler's signature.
+        origin: the handler's name for error messages.
+
+    Raises:
+        ConfigurationError: the option does not fit the signature.
+    """
+
+    def __init__(self, key: Key, signature: inspect.Signature, origin: str) -> None:
+        require(
+            key is None or isinstance(key, str) or callable(key),
+            f"{origin}: key is a parameter's name or a function, not {key!r}",
+        )
+        if isinstance(key, str):
+            require_parameter(key, signature, f"{origin}: key")
+        self._key = key
+        self._origin = origin
+        self._defaults = {name: each.default for name, each in signature.parameters.items()}
+        self._inputs = _inputs_of(key, signature, origin) if callable(key) else []
+
+    def key_of(self, arguments: Mapping[str, Any]) -> str:
+        """Return the key as text, which unlike other types survives BSON unchanged.
+
+        Raises:
+            TypeError: the key is empty or has an unsupported type.
+            ConfigurationError: there is neither a `key=` nor a Kafka message.
+        """
+        if isinstance(self._key, str):
+            value = arguments.get(self._key, self._defaults[self._key])
+        elif self._key is None:
+            value = next(iter(arguments.values()), None)
+            require(
+                message_of(value),
+                f"{self._origin} has no idempotency key, and its first argument is not a Kafka "
+                "message: use @app.once(key=...)",
+            )
+        elif self._inputs:
+            values = {**self._defaults, **arguments}
+            value = self._key(**{name: values[name] for name in self._inputs})
+        else:
+            value = self._key(next(iter(arguments.values())))
+        return self._as_text(value)
+
+    def _as_text(self, value: object) -> str:
+        if message := message_of(value):
+            return message.position
+        if isinstance(value, Enum):
+            value = value.value
+        if isinstance(value, bytes):
+            value = _decode(value)
+        is_supported = isinstance(value, str | int | UUID | ObjectId)
+        if is_supported and not isinstance(value, bool) and value != "":
+            return str(value)
+        found = type(value).__name__ if value != "" else "empty"
+        raise TypeError(
+            f"{self._origin}: an idempotency key must be a string, an integer, a UUID, an ObjectId "
+            f"or bytes, not {found}"
+        )
+
+
+def batch_key(messages: Sequence[object]) -> str:
+    """Return the key for a batch handler that is called directly, and not by `App.run`."""
+    first = message_of(messages[0]) if messages else None
+    position = None if first is None else first.position
+    return f"{position}+{len(messages)}"
+
+
+def require_parameter(name: str, signature: inspect.Signature, option: str) -> None:
+    """Raise a `ConfigurationError` if an option names a parameter that the handler lacks."""
+    require(
+        name in signature.parameters,
+        f"{option} names {name!r}, which is not a parameter ({', '.join(signature.parameters)})",
+    )
+
+
+def _inputs_of(key: Callable[..., Any], signature: inspect.Signature, origin: str) -> list[str]:
+    """Return the handler's parameters that a key function takes by name.
+
+    The list is empty if the function has one parameter with a name of its own. It then gets the
+    handler's first argument.
+    """
+    try:
+        parameters = inspect.signature(key).parameters
+        names = [name for name, each in parameters.items() if each.kind is not each.VAR_KEYWORD]
+    except (TypeError, ValueError):  # a builtin such as `str`
+        names = ["_"]
+    require(names, f"{origin}: the key function must take an argument, or all keys would be equal")
+    if len(names) == 1 and names[0] not in signature.parameters:
+        return []
+    for name in names:
+        require_parameter(name, signature, f"{origin}: the key function")
+    return names
+
+
+def _decode(value: bytes) -> str:
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return value.hex()

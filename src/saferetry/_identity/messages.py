@@ -1,0 +1,41 @@
+"""Recognises the Kafka messages of confluent-kafka, aiokafka, kafka-python and FastStream."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from saferetry._driver.topology import namespace_of
+
+_FIELDS = ("topic", "partition", "offset", "key", "value", "timestamp")
+
+
+@dataclass(frozen=True, slots=True)
+class Message:
+    """A Kafka message, independent of the client library.
+
+    Attributes:
+        position: "topic/partition/offset", which serves as the idempotency key.
+        content: the fields that are fingerprinted.
+    """
+
+    position: str
+    content: dict[str, object]
+
+
+def message_of(value: object) -> Message | None:
+    """Return the Kafka message that a value represents, or None."""
+    if namespace_of(value) is not None:
+        return None  # a database or collection object has every attribute
+    value = getattr(value, "raw_message", value)  # FastStream wraps the library's message
+    if not all(hasattr(value, name) for name in _FIELDS):
+        return None
+    fields = {}
+    for name in _FIELDS:
+        member = getattr(value, name)
+        fields[name] = member() if callable(member) else member  # confluent-kafka has methods
+    if isinstance(fields["timestamp"], tuple):  # confluent-kafka adds the timestamp's type
+        fields["timestamp"] = fields["timestamp"][-1]
+    return Message(
+        position=f"{fields['topic']}/{fields['partition']}/{fields['offset']}",
+        content={name: fields[name] for name in ("key", "value", "timestamp")},
+    )

@@ -1,0 +1,33 @@
+"""What saferetry keeps for each client."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import cast
+
+from saferetry._driver.types import AnyClient
+from saferetry.settings import Settings
+
+
+@dataclass(slots=True)
+class ClientState:
+    """A client's retry policy and history, shared by all its threads.
+
+    Attributes:
+        settings: the client's settings.
+        retry_seconds: how long one command is retried.
+        socket_timeout: seconds; 0 if there is none, or if retries are switched off.
+        has_authenticated: whether any operation has had a reply, which proves the credentials.
+        last_reap: the monotonic time of the latest search for abandoned transactions.
+    """
+
+    settings: Settings
+    retry_seconds: float = 0.0
+    socket_timeout: float = 0.0
+    has_authenticated: bool = False
+    last_reap: float = 0.0
+
+
+def state_of(client: AnyClient) -> ClientState:
+    """Return the state of a saferetry client."""
+    return cast("ClientState", client._saferetry)

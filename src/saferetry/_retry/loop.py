@@ -1,0 +1,251 @@
+"""The retry loop, which continues where PyMongo gives up and keeps the write's `txnNumber`."""
+
+from __future__ import annotations
+
+import logging
+import time
+from contextlib import nullcontext
+from typing import Any, NoReturn
+
+import pymongo
+from pymongo.errors import (
+    ConnectionFailure,
+    NetworkTimeout,
+    PyMongoError,
+    WaitQueueTimeoutError,
+    WriteConcernError,
+)
+
+from saferetry import events
+from saferetry._driver.attempt import RETRYABLE_CODES, new_attempt
+from saferetry._driver.connection import Connection
+from saferetry._driver.operation import CODEC_ERRORS, Operation
+from saferetry._driver.session import CommandObserver, mark_dirty
+from saferetry._driver.timeouts import enclosing_timeout, remaining_timeout
+from saferetry._driver.types import AnySession, Command, Document
+from saferetry._error_codes import (
+    AUTHENTICATION_CODES,
+    OVERLOADED_LABEL,
+    RETRYABLE_WRITE_LABEL,
+    Code,
+)
+from saferetry._retry.client_state import ClientState
+from saferetry._retry.max_time import max_time_ms
+from saferetry._retry.multi_write import MultiWrite, multi_write_of
+from saferetry._retry.reaper import reap_abandoned
+from saferetry._steps import Sleep, Steps, backoff
+from saferetry.errors import RetryRefusedError
+
+_INITIAL_BACKOFF = 0.1  # seconds
+_MAX_BACKOFF = 1.0  # seconds
+_AUTHENTICATION_GRACE = 3.0  # seconds for which a starting server may reject valid credentials
+_MIN_SOCKET_TIMEOUTS = 3  # that a command may use up, however short `retry_ms` is
+_WIRE_VERSION_5_0 = 13
+
+_INTERRUPTIONS = {Code.MAX_TIME_MS_EXPIRED, Code.INTERRUPTED}
+_REJECTED_BEFORE_EXECUTION = {Code.NOT_WRITABLE_PRIMARY, Code.NOT_PRIMARY_NO_SECONDARY_OK}
+_MAY_BE_PARTLY_APPLIED = (RETRYABLE_CODES | _INTERRUPTIONS) - _REJECTED_BEFORE_EXECUTION
+
+_log = logging.getLogger("saferetry")
+
+
+class RetryLoop(CommandObserver):
+    """Retries one operation on its implicit session for as long as that is safe and may help."""
+
+    # These describe the latest command.
+    _txn_number: int | None = None  # 0 if it had none; None until a command is sent
+    _is_safe_to_resend = True
+    _max_time_ms: int | None = None  # the limit that was injected
+
+    _multi_write: MultiWrite | None = None
+    _network_error: ConnectionFailure | None = None
+
+    # Both stay 0 under `pymongo.timeout` or `timeoutMS`, where the driver retries by itself.
+    _retry_seconds = 0.0
+    _socket_timeout = 0.0
+
+    def __init__(self, operation: Operation, session: AnySession, state: ClientState) -> None:
+        self._operation = operation
+        self._session = session
+        self._client_state = state
+        self._attempt = new_attempt(operation, self)
+
+    def run(self) -> Steps[Any]:
+        """Run the operation and return its result."""
+        timeout = self._operation.client.options.timeout
+        return self._run() if timeout is None else self._run_within(timeout)
+
+    def _run_within(self, timeout: float) -> Steps[Any]:
+        """Apply the client's `timeoutMS`, unless a `pymongo.timeout` overrides it."""
+        with pymongo.timeout(timeout) if enclosing_timeout() is None else nullcontext():
+            return (yield from self._run())
+
+    def _run(self) -> Steps[Any]:
+        if remaining_timeout() is None:
+            self._retry_seconds = self._client_state.retry_seconds
+            self._socket_timeout = self._client_state.socket_timeout
+        self._started = time.monotonic()
+        self._deadline = self._started + self._retry_seconds  # no attempt starts after it
+        failures = 0
+        try:
+            while True:
+                try:
+                    result = yield self._attempt.run
+                except PyMongoError as exc:
+                    failures += 1
+                    yield from self._prepare_retry_or_raise(exc, failures)
+                except RetryRefusedError as exc:
+                    self._emit("refused", exc)
+                    raise
+                except CODEC_ERRORS as exc:  # perhaps after earlier batches of a bulk write
+                    if self._multi_write:
+                        yield from self._multi_write.remember_if_partly_applied(exc)
+                    raise
+                except BaseException:  # cancelled or interrupted: the server may still be working
+                    mark_dirty(self._session)
+                    if self._multi_write:
+                        self._multi_write.remember()
+                    raise
+                else:
+                    if self._multi_write:
+                        yield from self._multi_write.remember_if_partly_applied(None)
+                    return result
+        finally:
+            self._attempt.close()
+            self._network_error = None  # its traceback refers to this frame
+
+    def on_command(self, command: Command, connection: Connection, *, is_retryable: bool) -> None:
+        """Refuse the repetition of a multi-document write, and inject `maxTimeMS`."""
+        operation = self._operation
+        if not (self._client_state.has_authenticated or connection.supports_retryable_writes):
+            _log.warning(
+                "%s is a standalone server: writes cannot be retried. Start mongod with --replSet",
+                connection.address,
+            )
+        if self._txn_number is None and not is_retryable and not operation.is_read:
+            self._multi_write = multi_write_of(operation, command)
+            if self._multi_write:
+                self._multi_write.refuse_if_repeated()
+        self._attempt.was_sent = True
+        txn_number = command["txnNumber"] if is_retryable else 0
+        is_resend = txn_number == self._txn_number
+        if not is_resend:  # each batch of a bulk write has its own deadline
+            self._txn_number = txn_number
+            seconds = max(self._retry_seconds, _MIN_SOCKET_TIMEOUTS * self._socket_timeout)
+            self._deadline = time.monotonic() + seconds
+        if self._socket_timeout:
+            self._inject_max_time(command, is_resend=is_resend)
+        self._is_safe_to_resend = operation.is_read or is_retryable
+        if operation.bulk is not None and not operation.bulk.is_ordered and "insert" in command:
+            # Before 5.0, the reply to a resent unordered insert omits its write errors.
+            self._is_safe_to_resend &= connection.max_wire_version >= _WIRE_VERSION_5_0
+
+    def on_reply(self, reply: Document) -> None:  # noqa: ARG002
+        """Note that the server has accepted the client's credentials."""
+        self._client_state.has_authenticated = True
+
+    def _inject_max_time(self, command: Command, *, is_resend: bool) -> None:
+        if command.get("maxTimeMS", self._max_time_ms) != self._max_time_ms:
+            return  # the application has set its own
+        self._max_time_ms = max_time_ms(
+            command, self._operation, self._socket_timeout, self._deadline, is_resend=is_resend
+        )
+        if self._max_time_ms is None:
+            command.pop("maxTimeMS", None)
+        else:
+            command["maxTimeMS"] = self._max_time_ms
+
+    def _prepare_retry_or_raise(self, exc: PyMongoError, failures: int) -> Steps[None]:
+        if self._max_time_ms and getattr(exc, "code", None) == Code.MAX_TIME_MS_EXPIRED:
+            # The application set no limit, so it expects a socket timeout. As a write concern
+            # error the code means "applied but not yet replicated", and a resend waits again.
+            timeout = NetworkTimeout("exceeded the socket timeout and was stopped on the server")
+            timeout.__cause__ = exc
+            exc = timeout
+        for error in (self._attempt.previous_error, exc):
+            if isinstance(error, ConnectionFailure):
+                self._network_error = error
+        should_retry = self._should_retry(exc)
+        if should_retry and time.monotonic() < self._deadline:
+            self._emit("resent", exc)
+            mark_dirty(self._session)  # in case the backoff is interrupted
+            yield Sleep(backoff(failures, _INITIAL_BACKOFF, _MAX_BACKOFF))
+            if (yield from self._wait_for_server(exc)):
+                self._attempt.prepare_resend(exc)
+                return
+        is_servers_answer = self._attempt.was_sent and not should_retry
+        yield from self._give_up(exc if is_servers_answer else self._network_error or exc)
+
+    def _wait_for_server(self, exc: PyMongoError) -> Steps[bool]:
+        """Return whether a server became available before the deadline."""
+        try:
+            with pymongo.timeout(max(self._deadline - time.monotonic(), 0.001)):
+                yield self._attempt.select_server
+                if isinstance(exc, NetworkTimeout) and not self._operation.is_read:
+                    # An abandoned transaction may hold the lock that this write needs.
+                    yield from reap_abandoned(self._operation.client)
+        except PyMongoError:  # no server, or the client was closed
+            return False
+        return True
+
+    def _should_retry(self, exc: PyMongoError) -> bool:
+        """Return whether another attempt is safe and may end differently."""
+        if exc.has_error_label(OVERLOADED_LABEL) and self._network_error is None:
+            return False  # the driver has already retried as the server asked
+        code = getattr(exc, "code", None)
+        if self._txn_number is None:  # nothing has been sent
+            if code in AUTHENTICATION_CODES:
+                is_in_grace = time.monotonic() - self._started < _AUTHENTICATION_GRACE
+                return self._client_state.has_authenticated and is_in_grace
+            return isinstance(exc, ConnectionFailure) and not isinstance(exc, WaitQueueTimeoutError)
+        if not self._is_safe_to_resend:
+            return False
+        if not self._attempt.was_sent:
+            return True  # a failure to connect says nothing about the earlier send
+        if not self._operation.is_read:
+            # A write that the injected limit has stopped has no label.
+            return isinstance(exc, NetworkTimeout) or exc.has_error_label(RETRYABLE_WRITE_LABEL)
+        if isinstance(exc, NetworkTimeout) and not self._max_time_ms:
+            return False  # the read would be just as slow again
+        return isinstance(exc, ConnectionFailure) or code in RETRYABLE_CODES
+
+    def _give_up(self, exc: PyMongoError) -> Steps[NoReturn]:
+        """Raise the error with a note on what is known about the write."""
+        is_outcome_unknown = not self._is_safe_to_resend and _may_have_been_applied(exc)
+        if self._multi_write and is_outcome_unknown:
+            self._multi_write.remember()
+        elif self._multi_write:
+            is_outcome_unknown = yield from self._multi_write.remember_if_partly_applied(exc)
+        if is_outcome_unknown:
+            exc.add_note(
+                "saferetry: this write may have taken effect in part or whole. It was not retried."
+            )
+        if isinstance(exc, ConnectionFailure):
+            if self._is_safe_to_resend:
+                exc.add_note(f"saferetry: {self._describe_retries()}")
+            self._emit("gave_up", exc)
+        raise exc
+
+    def _describe_retries(self) -> str:
+        seconds = time.monotonic() - self._started
+        if self._txn_number is None:
+            return f"there was no connection for {seconds:.1f} s, so nothing was sent."
+        if self._operation.is_read:
+            return f"retried for {seconds:.1f} s."
+        subject = "it" if self._operation.bulk is None else "each member"
+        return (
+            f"retried for {seconds:.1f} s as a retryable write: "
+            f"{subject} took effect once or not at all."
+        )
+
+    def _emit(self, kind: events.Kind, exc: Exception) -> None:
+        seconds = time.monotonic() - self._started
+        events.emit(kind, app=None, handler=str(self._operation), seconds=seconds, exc=exc)
+
+
+def _may_have_been_applied(exc: PyMongoError) -> bool:
+    """Return whether a write that was sent once may have taken effect despite this error."""
+    code = (getattr(exc, "details", None) or {}).get("code")
+    if isinstance(exc, WriteConcernError) or code in _MAY_BE_PARTLY_APPLIED:
+        return True
+    return isinstance(exc, ConnectionFailure) and code is None

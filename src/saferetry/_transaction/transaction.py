@@ -1,0 +1,210 @@
+"""A handler's transaction on a real server: which operations join it, and how it ends."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from typing import Any
+
+from pymongo.errors import PyMongoError
+from pymongo.read_concern import ReadConcern
+from pymongo.read_preferences import ReadPreference
+from pymongo.write_concern import WriteConcern
+
+from saferetry._driver.binding import StatementExecutor, current_transaction
+from saferetry._driver.operation import TRANSACTION_ENDS, Operation
+from saferetry._driver.topology import same_cluster
+from saferetry._driver.types import AnyClient, AnySession
+from saferetry._error_codes import is_transient
+from saferetry._steps import Sleep, Steps
+from saferetry._transaction.base import HANDLER_HAS_ENDED, Transaction, active_scopes
+from saferetry._transaction.budget import RetryBudget
+from saferetry._transaction.cleanup import kill_session, release_session
+from saferetry._transaction.replay import StatementLog
+from saferetry._transaction.sender import StatementSender
+from saferetry._transaction.state import State, Trigger
+from saferetry._transaction.ticket_lock import TicketLock
+from saferetry.errors import RefusedInRecordError
+
+_POLL_INTERVAL = 0.001  # seconds
+_SLOW_STATEMENT = 0.1  # seconds after which it may have waited for a call with the same key
+_INDEX_OPERATIONS = ("createIndexes", "listIndexes")  # idempotent, but not allowed in transactions
+_CLOSED_TO_STATEMENTS = frozenset({State.COMMITTING, State.COMMITTED, State.ABORTED})
+
+
+class ServerTransaction(Transaction, StatementExecutor):
+    """A transaction on a replica set or sharded cluster. Threads and tasks may share it.
+
+    Args:
+        client: the app's client.
+        digest: identifies the idempotent call.
+        budget: how long statements and the commit may be retried.
+        is_completed_elsewhere: looks up whether a concurrent call has done the same work.
+    """
+
+    def __init__(
+        self,
+        client: AnyClient,
+        digest: str,
+        budget: RetryBudget,
+        is_completed_elsewhere: Callable[[], Steps[bool]],
+    ) -> None:
+        super().__init__(client.start_session(causal_consistency=False), budget)
+        self._client = client
+        self._is_completed_elsewhere = is_completed_elsewhere
+        self._log = StatementLog(client)
+        self._sender = StatementSender(self.session, digest, self._log, self.lifecycle, budget)
+        self._lock = TicketLock()
+        self._rolled_back: set[object] = set()  # savepoints
+        self._process_id = os.getpid()
+        self._enclosing = current_transaction.get()  # of a handler on another cluster
+
+    def start(self) -> Steps[None]:
+        """Begin the transaction in the driver; the first statement starts it on the server."""
+        # "snapshot" could miss a write that was acknowledged with w=1 just before the call.
+        read_concern = ReadConcern("local")
+        write_concern = WriteConcern("majority", wtimeout=int(self.budget.remaining * 1000) + 1)
+        yield lambda: self.session.start_transaction(
+            read_concern, write_concern, ReadPreference.PRIMARY
+        )
+
+    def join(self) -> Steps[None]:
+        """Wait for the operations and nested calls that other threads and tasks have begun."""
+        yield Sleep(0)  # lets tasks start that were only created
+        self._recover_from_signal()
+        while self._lock.is_busy or self.nested_calls:
+            if not self.budget.remaining:
+                error = TimeoutError("an operation of another thread or task did not end")
+                self.lifecycle.doom(error, retry=False)
+                return
+            yield Sleep(_POLL_INTERVAL)
+
+    def commit(self) -> Steps[None]:
+        """Commit, retrying within the budget. After an error the outcome may be unknown."""
+        self.lifecycle.begin_commit()
+        yield from self._sender.commit()
+        self.lifecycle.apply(Trigger.FINISH)
+        yield self.session.end_session
+
+    def abort(self, *, succeeded: bool = False) -> Steps[None]:
+        """Stop any statement in flight and release the locks, unless the transaction has ended."""
+        if self.has_ended:
+            return
+        self.lifecycle.end_without_commit(succeeded=succeeded)
+        yield from release_session(
+            self.session, was_used=self.has_statements, may_be_reaped=self._sender.may_be_reaped
+        )
+
+    def roll_back_to(self, savepoint: object, error: BaseException) -> None:
+        """Undo a savepoint's writes by replaying the transaction without them."""
+        self._rolled_back.add(savepoint)
+        if not self.write_count(savepoint):
+            return
+        if self._log.can_replay:
+            self._log.discard(savepoint)
+            self._sender.schedule_replay(error)
+        else:
+            self.lifecycle.doom(error, retry=False)
+
+    def write_count(self, scope: object) -> int:
+        """Return how many writes within this scope found something to write."""
+        return self._log.write_counts[scope]
+
+    def is_permanent(self, exc: BaseException) -> bool:
+        """Return whether the latest command would get this error again."""
+        return self._sender.is_permanent(exc)
+
+    def session_for(self, client: AnyClient) -> AnySession | None:
+        """Return the session for an operation of this client, or None to run it outside.
+
+        Raises:
+            RefusedInRecordError: the operation would have to join the transaction, but cannot.
+        """
+        state = self.lifecycle.state
+        if state is State.COMMITTED or os.getpid() != self._process_id:
+            return None
+        if self._rolled_back & active_scopes.get():
+            raise RefusedInRecordError(HANDLER_HAS_ENDED)
+        if client is not self._client:
+            if same_cluster(client, self._client):
+                raise self.refuse(
+                    "an operation of another client of the same cluster", "use the app's own client"
+                )
+            return None if self._enclosing is None else self._enclosing.session_for(client)
+        if state is State.ABORTED:
+            raise RefusedInRecordError(HANDLER_HAS_ENDED)
+        return self.session
+
+    def execute(self, operation: Operation) -> Steps[Any]:
+        """Run an operation as a statement, after those that other threads or tasks began first."""
+        if operation.name in TRANSACTION_ENDS:
+            return (yield operation.send)
+        if self.lifecycle.state in _CLOSED_TO_STATEMENTS:
+            return (yield from self._execute_after_commit(operation))
+        self._recover_from_signal()
+        ticket = self._lock.take_ticket()
+        self.has_statements = True
+        try:
+            yield from self._lock.wait(ticket)
+            self.lifecycle.interrupt_if_doomed()
+            self._refuse_if_rolled_back()
+            self._refuse_if_unsupported(operation)
+            if operation.name in _INDEX_OPERATIONS:
+                return (yield from self._execute_outside(operation))
+            started = time.monotonic()
+            result = yield from self._sender.send(operation)
+            if time.monotonic() - started > _SLOW_STATEMENT:
+                yield from self._stop_if_completed_elsewhere()
+            self._refuse_if_rolled_back()
+            return result
+        finally:
+            self._lock.release(ticket)
+
+    def _execute_outside(self, operation: Operation) -> Steps[Any]:
+        """Run an index operation outside the transaction."""
+        if operation.name == "createIndexes" and not self._log.is_empty:
+            # The index build would wait for this transaction's locks.
+            self._log.needs_replay = True
+            yield from kill_session(self.session)
+        try:
+            return (yield operation.send_without_session)
+        except PyMongoError as exc:
+            if is_transient(exc):
+                self.lifecycle.doom(exc, retry=True)
+            raise
+
+    def _execute_after_commit(self, operation: Operation) -> Steps[Any]:
+        """Wait for the commit, then run a background task's operation outside the transaction."""
+        while self.lifecycle.state is State.COMMITTING:
+            yield Sleep(_POLL_INTERVAL)
+        if self.lifecycle.state is not State.COMMITTED or operation.uses_cursor:
+            raise RefusedInRecordError(HANDLER_HAS_ENDED)
+        return (yield from operation.send_with_implicit_session())
+
+    def _stop_if_completed_elsewhere(self) -> Steps[None]:
+        if (yield from self._is_completed_elsewhere()):
+            self.lifecycle.doom(None, retry=True)
+            self.lifecycle.interrupt_if_doomed()
+
+    def _recover_from_signal(self) -> None:
+        """Discard the caller's previous statement if an exception cut it short between steps."""
+        if self._lock.release_stale():
+            self._log.needs_replay = True
+
+    def _refuse_if_unsupported(self, operation: Operation) -> None:
+        """Refuse an operation that a transaction cannot roll back."""
+        if operation.is_run_command:
+            raise self.refuse(
+                "db.command", "use the collection's methods, or call it before or after the handler"
+            )
+        if operation.is_aggregate_write:
+            raise self.refuse("$out and $merge", "aggregate before or after the handler")
+
+    def _refuse_if_rolled_back(self) -> None:
+        """Refuse and undo the operation of a task that has outlived a failed nested call."""
+        if savepoints := self._rolled_back & active_scopes.get():
+            error = RefusedInRecordError(HANDLER_HAS_ENDED)
+            for savepoint in savepoints:
+                self.roll_back_to(savepoint, self._sender.last_error or error)
+            raise error

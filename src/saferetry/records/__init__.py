@@ -1,1 +1,0 @@
-"""A record: one unit of work whose effects in MongoDB take place once."""

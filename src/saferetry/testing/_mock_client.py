@@ -1,0 +1,197 @@
+"""In-memory clients, which adapt mongomock to PyMongo's sync and async APIs."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from functools import partial
+from itertools import islice
+from typing import Any
+from unittest import mock
+
+import bson
+import wrapt
+from bson.binary import STANDARD
+from bson.codec_options import CodecOptions
+from pymongo.errors import OperationFailure
+
+from saferetry._driver.backend import is_async
+from saferetry._driver.binding import bound_session, transaction_of
+from saferetry._driver.types import AnyClient, AnySession
+from saferetry._error_codes import Code
+from saferetry._retry.client_state import ClientState
+from saferetry._transaction.base import TransactionProvider
+from saferetry._transaction.budget import RetryBudget
+from saferetry._validation import extra
+from saferetry.client import AsyncMongoClient, MongoClient
+from saferetry.settings import Settings
+from saferetry.testing._transaction import MemoryTransaction
+
+with extra("testing"):
+    import mongomock
+
+_IGNORED_OPTIONS = (
+    "comment",
+    "hint",
+    "maxTimeMS",
+    "read_concern",
+    "read_preference",
+    "write_concern",
+)
+_WRITE_PREFIXES = ("insert_", "update_", "replace_", "delete_", "bulk_", "find_one_and_")
+_NOT_IN_TRANSACTIONS = (
+    "command",
+    "drop",
+    "estimated_",
+    "list_collection",
+    "list_database",
+    "rename",
+    "server_info",
+)
+_NOT_AWAITED = (
+    "batch_size",
+    "clone",
+    "find",
+    "hint",
+    "limit",
+    "max_time_ms",
+    "rewind",
+    "skip",
+    "sort",
+    "with_options",
+)
+
+_operation_lock = threading.Lock()
+
+# `Any`, so that type checkers accept a mock where a client is expected.
+_ObjectProxy: Any = wrapt.ObjectProxy
+
+
+def _supported(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Drop the options that have no effect in memory, because mongomock rejects them."""
+    return {
+        name: value
+        for name, value in options.items()
+        if value is not None and name not in _IGNORED_OPTIONS
+    }
+
+
+def _patch_mongomock() -> None:
+    """Make mongomock 4.3 accept UUIDs, and the `sort` that PyMongo 4.11 added to bulk updates."""
+    package: Any = mongomock  # its stubs leave out these modules
+    encode = partial(bson.encode, codec_options=CodecOptions(uuid_representation=STANDARD))
+    package.codec_options.CodecOptions = CodecOptions
+    package.collection.BSON = mock.Mock(encode=encode)
+    for method in ("add_update", "add_replace"):
+        wrapt.wrap_function_wrapper(
+            package.collection,
+            f"BulkOperationBuilder.{method}",
+            lambda original, _, args, kwargs: original(*args, **_supported(kwargs)),
+        )
+
+
+_patch_mongomock()
+
+
+class _Adapter(_ObjectProxy):  # type: ignore[misc]  # untyped base
+    """A mongomock object that takes PyMongo's arguments, and is awaited where PyMongo's is."""
+
+    def __init__(self, wrapped: object, client: AnyClient) -> None:
+        super().__init__(wrapped)
+        self._self_client = client
+
+    def __getattr__(self, name: str) -> Any:
+        member = getattr(self.__wrapped__, name)
+        if not inspect.ismethod(member):
+            return self._adapt(member)
+        if is_async(self._self_client) and name not in _NOT_AWAITED and not name.startswith("get_"):
+            return partial(_as_coroutine, self._call, member)
+        return partial(self._call, member)
+
+    def __getitem__(self, key: object) -> Any:
+        return self._adapt(self.__wrapped__[key])
+
+    def __next__(self) -> Any:
+        return next(self.__wrapped__)
+
+    async def __aiter__(self) -> AsyncIterator[Any]:
+        for document in self.__wrapped__:
+            yield document
+
+    def to_list(self, length: int | None = None) -> Any:
+        documents = islice(self.__wrapped__, length)
+        return _as_coroutine(list, documents) if is_async(self._self_client) else list(documents)
+
+    def _adapt(self, value: object) -> Any:
+        if isinstance(value, mongomock.MongoClient):
+            return self._self_client
+        if type(value).__module__.startswith("mongomock.") or inspect.isgenerator(value):
+            return _Adapter(value, self._self_client)
+        return value
+
+    def _call(
+        self,
+        method: Callable[..., Any],
+        *args: Any,
+        session: AnySession | None = None,
+        **kwargs: Any,
+    ) -> Any:
+        """Call a method, in the current handler's transaction if there is one."""
+        name = method.__name__
+        operation = partial(method, *args, **_supported(kwargs))
+        transaction = transaction_of(session or bound_session(self._self_client))
+        with _operation_lock:
+            if isinstance(transaction, MemoryTransaction):
+                if name.startswith(_NOT_IN_TRANSACTIONS):
+                    error = OperationFailure(
+                        f"Cannot run {name!r} in a multi-document transaction",
+                        Code.OPERATION_NOT_SUPPORTED_IN_TRANSACTION.value,
+                    )
+                    transaction.lifecycle.doom(error, retry=False)
+                    raise error
+                if name.startswith(_WRITE_PREFIXES):
+                    return transaction.write(self.__wrapped__._store._documents, operation)
+            return self._adapt(operation())
+
+
+async def _as_coroutine(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    return function(*args, **kwargs)
+
+
+class MockClient(_Adapter):
+    """An in-memory `MongoClient` on which handlers commit, deduplicate and roll back.
+
+    Each instance is a separate server. Pass it to an `App`, or set `app.client` if the handlers
+    are decorated already. Handlers run one at a time, so there are no write conflicts. It has no
+    sessions and no GridFS, and supports only mongomock's queries and updates. `retry_on` gives up
+    after one second. Of the arguments, only the default database in `host` and `tz_aware` count.
+
+    Example:
+        client = MockClient()
+        app = App("billing", client)
+    """
+
+    __class__ = MongoClient  # type: ignore[assignment]  # for `isinstance`, as in `unittest.mock`
+    __enter__: Any = AbstractContextManager.__enter__  # returns this client, not mongomock's
+    __aenter__: Any = AbstractAsyncContextManager.__aenter__
+    __aexit__: Any = AbstractAsyncContextManager.__aexit__
+
+    def __init__(self, host: str = "mongodb://localhost/test", **options: Any) -> None:
+        super().__init__(mongomock.MongoClient(host, **options), self)
+        self._saferetry = ClientState(Settings(record_ms=1_000))
+        self.topology_description = mock.Mock(server_descriptions=dict)
+        self._self_transactions: list[MemoryTransaction] = []
+
+    def _new_transaction(self, digest: str, budget: RetryBudget) -> MemoryTransaction:
+        return MemoryTransaction(self, digest, budget, self._self_transactions)
+
+
+TransactionProvider.register(MockClient)  # wrapt's proxies cannot inherit from an ABC
+
+
+class AsyncMockClient(MockClient):
+    """An in-memory `AsyncMongoClient`, with the behaviour and limits of `MockClient`."""
+
+    __class__ = AsyncMongoClient  # type: ignore[assignment]  # for `isinstance`

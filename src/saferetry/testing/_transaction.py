@@ -1,0 +1,107 @@
+"""A handler's transaction on the in-memory client."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, cast
+
+from pymongo.errors import OperationFailure
+
+from saferetry._driver.types import AnyClient, AnySession, Document
+from saferetry._error_codes import Code, is_transient
+from saferetry._steps import Sleep, Steps
+from saferetry._transaction.base import Transaction, active_scopes
+from saferetry._transaction.budget import RetryBudget
+from saferetry._transaction.state import Trigger
+
+
+@dataclass(frozen=True, slots=True)
+class _Write:
+    """What is needed to undo one write."""
+
+    scopes: frozenset[object]
+    documents: dict[object, Document]  # the collection's storage, by `_id`
+    previous: dict[object, Document | None]  # the changed documents; None for an inserted one
+
+
+class MemoryTransaction(Transaction):
+    """Writes directly and keeps an undo log. A second transaction gets a write conflict.
+
+    Args:
+        client: the in-memory client.
+        digest: identifies the idempotent call.
+        budget: how long the call may be retried.
+        queue: the client's open transactions, of which only the first may run.
+    """
+
+    def __init__(
+        self, client: AnyClient, digest: str, budget: RetryBudget, queue: list[MemoryTransaction]
+    ) -> None:
+        session = SimpleNamespace(client=client, operation_time=None)
+        super().__init__(cast("AnySession", session), budget)
+        self.has_statements = True  # reads are not tracked
+        self._digest = digest
+        self._queue = queue
+        self._writes: list[_Write] = []
+
+    def session_for(self, client: AnyClient) -> AnySession | None:
+        return self.session if client is self.session.client else None
+
+    def write_count(self, scope: object) -> int:
+        return sum(1 for write in self._writes if scope in write.scopes and write.previous)
+
+    def is_permanent(self, exc: BaseException) -> bool:
+        return not is_transient(exc)
+
+    def start(self) -> Steps[None]:
+        yield partial(self._queue.append, self)
+        if self._queue[0] is not self:
+            error = OperationFailure(
+                "another handler is running on this in-memory client: does it wait for this one, "
+                "in a thread without its context?",
+                Code.WRITE_CONFLICT.value,
+            )
+            self.lifecycle.doom(error, retry=True)
+            self.lifecycle.interrupt_if_doomed()
+
+    def write(self, documents: dict[object, Document], operation: Callable[[], Any]) -> Any:
+        """Run an operation that changes these documents, and log what it changed."""
+        before = {key: copy.deepcopy(document) for key, document in documents.items()}
+        try:
+            return operation()
+        finally:
+            previous = {
+                key: before.get(key)
+                for key in before | documents
+                if before.get(key) != documents.get(key)
+            }
+            self._writes.append(_Write(active_scopes.get() | {self._digest}, documents, previous))
+
+    def roll_back_to(self, savepoint: object, error: BaseException | None = None) -> None:  # noqa: ARG002
+        undone = [write for write in self._writes if savepoint in write.scopes]
+        self._writes = [write for write in self._writes if savepoint not in write.scopes]
+        for write in reversed(undone):
+            for key, document in write.previous.items():
+                if document is None:
+                    write.documents.pop(key, None)
+                else:
+                    write.documents[key] = document
+
+    def join(self) -> Steps[None]:
+        yield Sleep(0)
+
+    def commit(self) -> Steps[None]:
+        self.lifecycle.begin_commit()
+        self._writes.clear()
+        self.lifecycle.apply(Trigger.FINISH)
+        yield partial(self._queue.remove, self)
+
+    def abort(self, *, succeeded: bool = False) -> Steps[None]:
+        if not self.has_ended:
+            self.lifecycle.end_without_commit(succeeded=succeeded)
+            self.roll_back_to(self._digest)
+            yield partial(self._queue.remove, self)

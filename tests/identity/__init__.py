@@ -1,0 +1,1 @@
+"""Idempotency keys, fingerprints and handler names."""
