@@ -13,6 +13,7 @@ from saferetry._idempotency.model import Failure
 from saferetry._identity.call import CallIdentity
 from saferetry._identity.fingerprint import FingerprintRule
 from saferetry._identity.keys import Key, KeyRule
+from saferetry._identity.messages import holds_messages
 from saferetry._identity.names import HandlerName
 from saferetry._validation import require
 from saferetry.errors import ConfigurationError
@@ -130,4 +131,5 @@ class Handler:
             fingerprint=self._fingerprint_rule.fingerprint_of(arguments),
             function=qualified_name,
             databases=self._fingerprint_rule.databases_of(instance),
+            is_message=any(map(holds_messages, arguments.values())),
         )

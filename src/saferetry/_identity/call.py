@@ -22,6 +22,7 @@ class CallIdentity:
         fingerprint: the hash of the arguments.
         function: the handler's qualified name; empty if it was named explicitly and so may move.
         databases: for a method, the databases that its object refers to.
+        is_message: whether an argument is a Kafka message or a list of them, whatever the key.
         digest: a short hash of app, handler and key, which is safe to log.
     """
 
@@ -31,6 +32,7 @@ class CallIdentity:
     fingerprint: bytes = b""
     function: str = ""
     databases: tuple[str, ...] = ()
+    is_message: bool = False
     digest: str = field(init=False)
 
     def __post_init__(self) -> None:

@@ -5,7 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from saferetry._driver.topology import namespace_of
+from saferetry._serialization import SCALAR_TYPES
 
+_PLAIN_TYPES = SCALAR_TYPES | {dict, list, tuple}
 _FIELDS = ("topic", "partition", "offset", "key", "value", "timestamp")
 
 
@@ -22,8 +24,17 @@ class Message:
     content: dict[str, object]
 
 
+def holds_messages(value: object) -> bool:
+    """Return whether a value is a Kafka message, or a list or tuple of them."""
+    if isinstance(value, list | tuple) and value and message_of(value[0]):
+        return True
+    return message_of(value) is not None
+
+
 def message_of(value: object) -> Message | None:
     """Return the Kafka message that a value represents, or None."""
+    if type(value) in _PLAIN_TYPES:
+        return None
     if namespace_of(value) is not None:
         return None  # a database or collection object has every attribute
     value = getattr(value, "raw_message", value)  # FastStream wraps the library's message
