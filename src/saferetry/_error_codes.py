@@ -1,11 +1,28 @@
-"""Server error codes and labels, and the classification of errors as transient or permanent."""
+"""Server error codes and labels, and the classification of errors.
+
+An error is the fault of the request (its data or its command) or of the infrastructure, and some
+infrastructure errors are transient. A named code that is not listed here counts as infrastructure,
+because blaming a good message loses it. Codes without a name are the thousands of assertions with
+which the server validates commands and values, and count as the request's fault.
+
+The categories are those of the server's `src/mongo/base/error_codes.yml`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from enum import IntEnum
 
-from pymongo.errors import ConnectionFailure, InvalidOperation, PyMongoError
+from pymongo.errors import (
+    BulkWriteError,
+    ClientBulkWriteException,
+    ConnectionFailure,
+    EncryptionError,
+    ProtocolError,
+    PyMongoError,
+    WriteConcernError,
+)
 
 RETRYABLE_WRITE_LABEL = "RetryableWriteError"
 TRANSIENT_TRANSACTION_LABEL = "TransientTransactionError"
@@ -17,19 +34,28 @@ class Code(IntEnum):
     """Error codes, named as in the server's `error_codes.yml`."""
 
     FAILED_TO_PARSE = 9
+    UNAUTHORIZED = 13
     AUTHENTICATION_FAILED = 18
     LOCK_TIMEOUT = 24
+    NAMESPACE_NOT_FOUND = 26
     CURSOR_NOT_FOUND = 43
+    NAMESPACE_EXISTS = 48
     MAX_TIME_MS_EXPIRED = 50
+    COMMAND_NOT_FOUND = 59
+    WRITE_CONCERN_TIMEOUT = 64
     SHUTDOWN_IN_PROGRESS = 91
     WRITE_CONFLICT = 112
     CONFLICTING_OPERATION_IN_PROGRESS = 117
+    FAILED_TO_SATISFY_READ_PREFERENCE = 133
     PRIMARY_STEPPED_DOWN = 189
+    INCOMPLETE_TRANSACTION_HISTORY = 217
     TRANSACTION_TOO_OLD = 225
     CURSOR_KILLED = 237
     NO_SUCH_TRANSACTION = 251
     TRANSACTION_TOO_LARGE = 257
     OPERATION_NOT_SUPPORTED_IN_TRANSACTION = 263
+    TRANSACTION_EXCEEDED_LIFETIME_LIMIT_SECONDS = 290
+    API_STRICT_ERROR = 323
     TEMPORARILY_UNAVAILABLE = 365
     TRANSACTION_TOO_LARGE_FOR_CACHE = 388
     ADMISSION_QUEUE_OVERFLOW = 433
@@ -38,6 +64,7 @@ class Code(IntEnum):
     INGRESS_REQUEST_RATE_LIMIT_EXCEEDED = 462
     TOO_MANY_OPEN_TRANSACTIONS = 509
     NOT_WRITABLE_PRIMARY = 10107
+    DUPLICATE_KEY = 11000
     INTERRUPTED_AT_SHUTDOWN = 11600
     INTERRUPTED = 11601
     INTERRUPTED_DUE_TO_REPL_STATE_CHANGE = 11602
@@ -52,34 +79,193 @@ class Code(IntEnum):
 # Transient if the same credentials worked before: a server that is starting rejects them.
 AUTHENTICATION_CODES = frozenset({Code.AUTHENTICATION_FAILED, Code.ATLAS_ERROR})
 
+# The category SystemOverloadedError, and the limit on open transactions.
 OVERLOAD_CODES = frozenset(
-    {Code.INGRESS_REQUEST_RATE_LIMIT_EXCEEDED, Code.TOO_MANY_OPEN_TRANSACTIONS}
+    {
+        Code.ADMISSION_QUEUE_OVERFLOW,
+        Code.RATE_LIMIT_EXCEEDED,
+        Code.POOLED_CONNECTION_ACQUISITION_REJECTED,
+        Code.INGRESS_REQUEST_RATE_LIMIT_EXCEEDED,
+        Code.TOO_MANY_OPEN_TRANSACTIONS,
+    }
 )
 
-# Newer servers and mongos return some of these without an error label.
+# Labels are not enough: write errors have none, and mongos omits some.
 _TRANSIENT_CODES = OVERLOAD_CODES | {
-    Code.LOCK_TIMEOUT,
-    Code.CURSOR_NOT_FOUND,
-    Code.MAX_TIME_MS_EXPIRED,
+    # The categories NetworkError and NetworkTimeoutError, between the servers of a cluster.
+    6,  # HostUnreachable
+    7,  # HostNotFound
+    89,  # NetworkTimeout
+    202,  # NetworkInterfaceExceededTimeLimit
+    317,  # ConnectionPoolExpired
+    384,  # ConnectionError
+    9001,  # SocketException
+    # NotPrimaryError, ShutdownError and CancellationError.
+    90,  # CallbackCanceled
     Code.SHUTDOWN_IN_PROGRESS,
-    Code.WRITE_CONFLICT,
-    Code.CONFLICTING_OPERATION_IN_PROGRESS,
     Code.PRIMARY_STEPPED_DOWN,
-    Code.TRANSACTION_TOO_OLD,
-    Code.CURSOR_KILLED,
-    Code.NO_SUCH_TRANSACTION,
-    Code.TEMPORARILY_UNAVAILABLE,
-    Code.ADMISSION_QUEUE_OVERFLOW,
-    Code.RATE_LIMIT_EXCEEDED,
-    Code.POOLED_CONNECTION_ACQUISITION_REJECTED,
+    310,  # PeriodicJobIsStopped
+    10058,  # LegacyNotPrimary
     Code.NOT_WRITABLE_PRIMARY,
     Code.INTERRUPTED_AT_SHUTDOWN,
-    Code.INTERRUPTED,
     Code.INTERRUPTED_DUE_TO_REPL_STATE_CHANGE,
     Code.NOT_PRIMARY_NO_SECONDARY_OK,
     Code.NOT_PRIMARY_OR_SECONDARY,
+    # Interruption, ExceededTimeLimitError and CursorInvalidatedError.
+    Code.LOCK_TIMEOUT,
+    Code.CURSOR_NOT_FOUND,
+    Code.MAX_TIME_MS_EXPIRED,
+    175,  # QueryPlanKilled
+    Code.CURSOR_KILLED,
+    262,  # ExceededTimeLimit
+    279,  # ClientDisconnect
+    281,  # TransactionCoordinatorSteppingDown
+    282,  # TransactionCoordinatorReachedAbortDecision
+    Code.TRANSACTION_EXCEEDED_LIFETIME_LIMIT_SECONDS,
+    314,  # ObjectIsBusy
+    355,  # InterruptedDueToStorageChange
+    407,  # PooledConnectionAcquisitionExceededTimeLimit
+    453,  # InterruptedDueToReshardingCriticalSection
+    Code.INTERRUPTED,
+    46841,  # ClientMarkedKilled
+    91331,  # RetriableRemoteCommandFailure
+    10045600,  # InterruptedDueToFCVChange
+    # The rest of RetriableError.
+    134,  # ReadConcernMajorityNotAvailableYet
+    358,  # InternalTransactionNotSupported
+    402,  # ResourceExhausted
+    406,  # MigrationBlockingOperationCoordinatorCleaningUp
+    412,  # UpdatesStillPending
+    50915,  # BackupCursorOpenConflictWithCheckpoint
+    # SnapshotError, and stale routing information.
+    150,  # StaleEpoch
+    239,  # SnapshotTooOld
+    246,  # SnapshotUnavailable
+    249,  # StaleDbVersion
+    250,  # StaleChunkHistory
+    272,  # MigrationConflict
+    343,  # ShardCannotRefreshDueToLocksHeld
+    13388,  # StaleConfig
+    # No category: a member or a shard is unavailable.
+    Code.WRITE_CONCERN_TIMEOUT,
+    82,  # NoProgressMade
+    83,  # RemoteResultsUnavailable
+    Code.FAILED_TO_SATISFY_READ_PREFERENCE,
+    145,  # PooledConnectionsDropped
+    187,  # LinearizableReadConcernError
+    56846,  # ConfigServerUnreachable
+    # No category: another operation is in the way, or the transaction was aborted.
+    46,  # LockBusy
+    Code.WRITE_CONFLICT,
+    Code.CONFLICTING_OPERATION_IN_PROGRESS,
+    215,  # DatabaseDropPending
+    Code.TRANSACTION_TOO_OLD,
+    Code.NO_SUCH_TRANSACTION,
+    267,  # PreparedTransactionInProgress
+    319,  # MovePrimaryInProgress
+    Code.TEMPORARILY_UNAVAILABLE,
+    413,  # TransactionParticipantFailedUnyield
+    12586,  # BackgroundOperationInProgressForDatabase
+    12587,  # BackgroundOperationInProgressForNamespace
     Code.TRANSACTION_ALREADY_STARTED,
 }
+
+# The only named codes for which a request is blamed.
+_REQUEST_CODES = {
+    # The data.
+    2,  # BadValue
+    4,  # NoSuchKey
+    14,  # TypeMismatch
+    15,  # Overflow
+    16,  # InvalidLength
+    21,  # EmptyArrayOperation
+    22,  # InvalidBSON
+    28,  # PathNotViable
+    29,  # NonExistentPath
+    30,  # InvalidPath
+    34,  # CannotBackfillArray
+    47,  # NoMatchingDocument
+    52,  # DollarPrefixedFieldName
+    53,  # InvalidIdField
+    54,  # NotSingleValueField
+    55,  # InvalidDBRef
+    56,  # EmptyFieldName
+    57,  # DottedFieldName
+    61,  # ShardKeyNotFound
+    66,  # ImmutableField
+    111,  # NotExactValueField
+    116,  # DocTooLargeForCapped
+    121,  # DocumentValidationFailure
+    159,  # DurationOverflow
+    170,  # TooManyMatchingDocuments
+    171,  # CannotIndexParallelArrays
+    201,  # CannotBuildIndexKeys
+    207,  # InvalidUUID
+    241,  # ConversionFailure
+    357,  # InvalidBSONType
+    378,  # NonConformantBSON
+    510,  # unnamed (16755) on older servers
+    511,  # unnamed (16755) on older servers
+    10003,  # CannotGrowDocumentInCappedNamespace
+    10334,  # BSONObjectTooLarge
+    Code.DUPLICATE_KEY,
+    13113,  # MergeStageNoMatchingDocument
+    # The command.
+    Code.FAILED_TO_PARSE,
+    20,  # IllegalOperation
+    Code.NAMESPACE_NOT_FOUND,
+    27,  # IndexNotFound
+    40,  # ConflictingUpdateOperators
+    Code.NAMESPACE_EXISTS,
+    Code.COMMAND_NOT_FOUND,
+    67,  # CannotCreateIndex
+    68,  # IndexAlreadyExists
+    72,  # InvalidOptions
+    73,  # InvalidNamespace
+    85,  # IndexOptionsConflict
+    86,  # IndexKeySpecsConflict
+    115,  # CommandNotSupported
+    139,  # JSInterpreterFailure
+    166,  # CommandNotSupportedOnView
+    167,  # OptionNotSupportedOnView
+    168,  # InvalidPipelineOperator
+    181,  # AmbiguousIndexKeyPattern
+    197,  # InvalidIndexSpecificationOption
+    224,  # QueryFeatureNotAllowed
+    238,  # NotImplemented
+    Code.OPERATION_NOT_SUPPORTED_IN_TRANSACTION,
+    271,  # JSInterpreterFailureWithStack
+    291,  # NoQueryExecutionPlans
+    Code.API_STRICT_ERROR,
+    324,  # APIDeprecationError
+    13297,  # DatabaseDifferCase
+    40413,  # IDLDuplicateField
+    40414,  # IDLFailedToParse
+    40415,  # IDLUnknownField
+    # Limits on a single command or transaction, which do not depend on the server's load.
+    146,  # ExceededMemoryLimit
+    232,  # MaxSubPipelineDepthExceeded
+    Code.TRANSACTION_TOO_LARGE,
+    292,  # QueryExceededMemoryLimitNoDiskUseAllowed
+    Code.TRANSACTION_TOO_LARGE_FOR_CACHE,
+}
+
+# A write error has no `codeName`, so named codes are also recognized by number. The server numbers
+# them sequentially, reserves the rest of this range for services such as Atlas, and has a few more.
+_NAMED_RANGE = range(1, 9000)
+_OTHER_INFRASTRUCTURE_CODES = {
+    14031,  # OutOfDiskSpace
+    16500,  # throttling, on Azure Cosmos DB
+    28769,  # NamespaceCannotBeSharded
+    31082,  # SearchNotEnabled
+    50768,  # NotARetryableWriteCommand
+    57986,  # RetryableInternalTransactionNotSupported
+    640570,  # IllegalChangeToExpectedShardVersion
+    640571,  # IllegalChangeToExpectedDatabaseVersion
+    4938500,  # IndexNotFoundCachedPlan
+    10171600,  # ReadThroughCacheTimeMonotonicityViolation
+}
+_UNNAMED_PREFIX = "Location"  # the `codeName` of a code that has no name
 
 # Errors that the same operation would not get outside a transaction, with the remedy for each.
 _TOO_LARGE = "this is too large for one transaction: do less in one call."
@@ -99,22 +285,102 @@ def is_transient(exc: BaseException | None, *, has_authenticated: bool = False) 
         exc: the error.
         has_authenticated: whether the client's credentials have been accepted before.
     """
-    if not isinstance(exc, PyMongoError) or isinstance(exc, InvalidOperation):  # a closed client
-        return False
-    if isinstance(exc, ConnectionFailure):
+    if any(isinstance(error, ConnectionFailure) for error in _unwrap(exc)):
         return True
-    if exc.has_error_label(TRANSIENT_TRANSACTION_LABEL) or exc.has_error_label(OVERLOADED_LABEL):
+    if has_label(exc, TRANSIENT_TRANSACTION_LABEL) or has_label(exc, OVERLOADED_LABEL):
         return True
-    code = code_of(exc)
-    return code in _TRANSIENT_CODES or (has_authenticated and code in AUTHENTICATION_CODES)
+    return any(
+        error.code in _TRANSIENT_CODES or (has_authenticated and error.code in AUTHENTICATION_CODES)
+        for error in _server_errors(exc)
+    )
+
+
+def is_overloaded(exc: BaseException | None) -> bool:
+    """Return whether the server has rejected an operation to shed load."""
+    return has_label(exc, OVERLOADED_LABEL) or any(
+        error.code in OVERLOAD_CODES for error in _server_errors(exc)
+    )
+
+
+def is_infrastructure(exc: BaseException | None) -> bool:
+    """Return whether a driver error, transient or not, is the fault of neither data nor command."""
+    return (
+        is_transient(exc)
+        or any(isinstance(error, ProtocolError | OSError) for error in _unwrap(exc))
+        or any(error.is_infrastructure for error in _server_errors(exc))
+    )
+
+
+def has_label(exc: BaseException | None, label: str) -> bool:
+    """Return whether an error, or one that it wraps, has an error label."""
+    return any(
+        isinstance(error, PyMongoError) and error.has_error_label(label) for error in _unwrap(exc)
+    ) or any(label in error.labels for error in _server_errors(exc))
 
 
 def code_of(exc: BaseException | None) -> int | None:
-    """Return the server's code for an error; for a bulk write, that of its first write error."""
-    details = getattr(exc, "details", None)
-    if not isinstance(details, Mapping):
-        details = {}
-    code: int | None = getattr(exc, "code", None) or details.get("code")
-    if write_errors := details.get("writeErrors"):
-        code = write_errors[0].get("code")
-    return code
+    """Return the server's code for an error.
+
+    Of several wrapped errors, the first infrastructure error counts, or else the first.
+    """
+    errors = sorted(_server_errors(exc), key=lambda error: not error.is_infrastructure)
+    return errors[0].code if errors else None
+
+
+@dataclass(frozen=True, slots=True)
+class _ServerError:
+    """A command error, write error or write concern error."""
+
+    code: int
+    name: str
+    labels: Sequence[str]
+    is_write_concern_error: bool
+
+    @property
+    def is_infrastructure(self) -> bool:
+        if self.is_write_concern_error:  # the write itself was accepted
+            return True
+        return self.code not in _REQUEST_CODES and (
+            self.code in _NAMED_RANGE
+            or self.code in _TRANSIENT_CODES
+            or self.code in _OTHER_INFRASTRUCTURE_CODES
+            or not self.name.startswith(_UNNAMED_PREFIX)
+        )
+
+
+def _unwrap(exc: object) -> Iterator[BaseException]:
+    """Yield a driver error and the exceptions that the driver has wrapped in it."""
+    if not isinstance(exc, PyMongoError):
+        return
+    while isinstance(exc, BaseException):
+        yield exc
+        if isinstance(exc, ClientBulkWriteException):
+            exc = exc.error
+        else:
+            exc = exc.cause if isinstance(exc, EncryptionError) else None
+
+
+def _server_errors(exc: BaseException | None) -> Iterator[_ServerError]:
+    """Yield all that the server has reported in a driver error."""
+    for error in _unwrap(exc):
+        details = getattr(error, "details", None)
+        document = dict(details) if isinstance(details, Mapping) else {}
+        # The code of a bulk's exception is the driver's, and always the same.
+        if not isinstance(error, BulkWriteError | ClientBulkWriteException):
+            document.setdefault("code", getattr(error, "code", None))
+        yield from _parse(document, is_write_concern_error=isinstance(error, WriteConcernError))
+
+
+def _parse(document: object, *, is_write_concern_error: bool = False) -> Iterator[_ServerError]:
+    """Yield the errors in a reply, a bulk's result, or a part of either."""
+    if not isinstance(document, Mapping):
+        return
+    # If shards fail differently, mongos reports MultipleErrorsOccurred and lists the causes.
+    causes = (document.get("errInfo") or {}).get("causedBy", ())
+    if not causes and (code := document.get("code")):
+        name = document.get("codeName") or _UNNAMED_PREFIX
+        yield _ServerError(code, name, document.get("errorLabels", ()), is_write_concern_error)
+    for part in (document.get("error"), *causes, *document.get("writeErrors", ())):
+        yield from _parse(part, is_write_concern_error=is_write_concern_error)
+    for part in document.get("writeConcernErrors", ()):
+        yield from _parse(part, is_write_concern_error=True)
