@@ -10,8 +10,9 @@ from pymongo.asynchronous import mongo_client as async_client
 from pymongo.synchronous import mongo_client as sync_client
 
 from saferetry._driver.backend import backend_of, is_async
-from saferetry._driver.bulk import Bulk
+from saferetry._driver.bulk import CollectionBulk
 from saferetry._driver.connection import Connection
+from saferetry._driver.no_ops import neutralize_no_ops
 from saferetry._driver.operation import Operation
 from saferetry._driver.session import CommandObserver
 from saferetry._driver.types import AnyClient, AnySession
@@ -87,12 +88,12 @@ class DriverAttempt:
         self._retryable = is_retryable
         self._had_txn_number = is_retryable
         bulk = self._wrapped_bulk
-        if is_retryable and bulk is not None and bulk.is_amid_ordered_updates:
+        if is_retryable and isinstance(bulk, CollectionBulk) and bulk.is_amid_ordered_updates:
             return backend_of(self._client).run(self._resume_updates(bulk, session, conn))
         return self._send(session, conn, is_retryable)
 
-    def _resume_updates(self, bulk: Bulk, session: AnySession, conn: Any) -> Steps[Any]:
-        yield from bulk.neutralize_no_ops(session, conn)
+    def _resume_updates(self, bulk: CollectionBulk, session: AnySession, conn: Any) -> Steps[Any]:
+        yield from neutralize_no_ops(bulk, session, conn)
         return (yield lambda: self._send(session, conn, True))
 
 

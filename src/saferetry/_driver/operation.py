@@ -9,7 +9,7 @@ from typing import Any
 from bson.codec_options import CodecOptions
 from bson.errors import BSONError
 
-from saferetry._driver.bulk import Bulk
+from saferetry._driver.bulk import Bulk, ClientBulk, CollectionBulk
 from saferetry._driver.closures import captured
 from saferetry._driver.types import AnyClient, AnyCollection, AnySession
 from saferetry._steps import Steps
@@ -33,7 +33,7 @@ class Operation:
         session: its implicit or explicit session; None for an unacknowledged write.
         is_read: whether the driver treats it as a read, as it does `db.command`, `$out` and
             `$merge`.
-        bulk: the bulk write, if it is a collection's.
+        bulk: the bulk write, if it is one.
         is_client_bulk: whether it is `MongoClient.bulk_write`.
     """
 
@@ -49,11 +49,11 @@ class Operation:
         self._driver_send = driver_send
         self._arguments = arguments
         self._closure = arguments["func"]
-        if hasattr(arguments["bulk"], "collection"):
-            self.bulk = Bulk(arguments["bulk"], self._closure)
+        if arguments["bulk"] is not None:
+            self.is_client_bulk = not hasattr(arguments["bulk"], "collection")
+            bulk_class = ClientBulk if self.is_client_bulk else CollectionBulk
+            self.bulk = bulk_class(arguments["bulk"], self._closure)
             arguments["func"] = self.bulk.send
-        elif arguments["bulk"] is not None:
-            self.is_client_bulk = True
 
     def __str__(self) -> str:
         return getattr(self.name, "value", self.name)  # newer drivers pass a string enum
@@ -85,12 +85,17 @@ class Operation:
 
     @property
     def collection(self) -> AnyCollection:
-        """The collection that a write targets."""
-        return self.bulk.collection if self.bulk is not None else captured(self._closure, "self")
+        """The collection that a write targets; not for `MongoClient.bulk_write`."""
+        if isinstance(self.bulk, CollectionBulk):
+            return self.bulk.collection
+        collection: AnyCollection = captured(self._closure, "self")
+        return collection
 
     @property
     def codec_options(self) -> CodecOptions[Any]:
         """The options with which its commands are encoded."""
+        if self.bulk is not None:
+            return self.bulk.codec_options
         owner = captured(self._closure, "self")
         return (self.client if owner is None else owner).codec_options
 

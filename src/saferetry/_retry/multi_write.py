@@ -57,7 +57,7 @@ _history = _ThreadHistory()
 def multi_write_of(operation: Operation, command: Document) -> MultiWrite | None:
     """Return the multi-document write that a command begins, or None for any other write."""
     if operation.bulk is not None:
-        statements = operation.bulk.members
+        statements = [member.statement for member in operation.bulk.members]
     else:
         statements = [*command.get("updates", ()), *command.get("deletes", ())]
     if not any(map(is_multi, statements)):

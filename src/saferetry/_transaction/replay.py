@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -13,7 +14,7 @@ from bson.errors import InvalidBSON, InvalidDocument
 from bson.int64 import Int64
 from pymongo.errors import BulkWriteError, PyMongoError
 
-from saferetry._driver.bulk import Bulk
+from saferetry._driver.bulk import Bulk, CollectionBulk, Namespace
 from saferetry._driver.operation import CODEC_ERRORS, Operation
 from saferetry._driver.types import AnyClient, Command, Document
 from saferetry._error_codes import is_transient
@@ -27,7 +28,7 @@ _MAX_STATEMENTS = 10_000
 _MAX_BULK_SIZE = 100_000
 
 _REPLY_METADATA = ("opTime", "operationTime", "electionId", "$clusterTime")
-_DOCUMENT_COUNTERS = ("n", "nInserted", "nMatched", "nRemoved", "nUpserted")
+_COUNTER = re.compile(r"n($|[A-Z])")  # `n`, `nDeleted` and so on
 
 
 @dataclass(slots=True)
@@ -62,12 +63,16 @@ class StatementLog:
         needs_replay: whether the server's transaction no longer matches the log.
         can_replay: whether the log is complete.
         write_counts: how many writes found something to write, for each of `active_scopes`.
+        sent_write: whether any write was sent, even one that failed or was rolled back.
+        written_namespaces: the collections that the writes have targeted.
     """
 
     def __init__(self, client: AnyClient) -> None:
         self.needs_replay = False
         self.can_replay = True
         self.write_counts: Counter[object] = Counter()
+        self.sent_write = False
+        self.written_namespaces: set[Namespace] = set()
         self._codec = codec_of(client)
         self._statements: list[_Statement] = []
         self._exchange = _Exchange()
@@ -120,7 +125,8 @@ class StatementLog:
             original: in a replay, the commands that it sent the first time.
         """
         self._exchange = _Exchange(commands_to_replay=list(original))
-        if operation.bulk is not None:
+        self.sent_write |= not operation.is_read
+        if isinstance(operation.bulk, CollectionBulk):
             yield from self._send_bulk(operation, operation.bulk)
             return None
         if operation.is_client_bulk:
@@ -152,14 +158,19 @@ class StatementLog:
         wrote = not operation.is_read and _may_have_written(exchange.last_reply)
         if wrote:
             self.write_counts.update(scopes)
+        if operation.bulk is not None:
+            self.written_namespaces |= operation.bulk.namespaces
+        elif not operation.is_read:
+            self.written_namespaces.update(map(_namespace_of, exchange.commands))
         if len(self._statements) >= _MAX_STATEMENTS:
             self.can_replay = False
         if not self.can_replay:
             return
         commands = []
-        if operation.bulk is not None:
+        if isinstance(operation.bulk, CollectionBulk):
             operation.bulk.replace_members(snapshot)
-            pin_upserted_ids(operation.bulk.members, exchange.last_reply)
+            members: list[Any] = [member.statement for member in operation.bulk.members]
+            pin_upserted_ids(members, exchange.last_reply)
         elif exchange.commands:
             commands = [snapshot_command(command) for command in exchange.commands]
             pin_upserted_ids(commands[-1].get("updates", commands), exchange.last_reply)
@@ -228,5 +239,9 @@ class StatementLog:
 def _may_have_written(reply: Document) -> bool:
     """Return False only if the reply to a write shows that it matched no document."""
     fields = {**reply, **reply.get("lastErrorObject", {})}
-    counts = [fields[name] for name in _DOCUMENT_COUNTERS if name in fields]
+    counts = [value for name, value in fields.items() if _COUNTER.match(name)]
     return any(counts) or not counts
+
+
+def _namespace_of(command: Document) -> Namespace:
+    return Namespace(command.get("$db", ""), next(iter(command.values())))
