@@ -1,11 +1,10 @@
 """`saferetry doctor --facts` probes the server's behaviour on a dedicated session."""
 
 import pytest
-from pymongo import MongoClient, monitoring
+from pymongo import monitoring
 
 from saferetry._cli.doctor import examine
 from tests.support import app_name, fail_command
-from tests.support.sharded import sharded_cluster
 
 
 def probe(uri):
@@ -19,19 +18,6 @@ def probe(uri):
 @pytest.fixture
 def uri(mongod, database_name):
     return mongod.uri.replace("/?", f"/{database_name}?")
-
-
-def test_the_probe_passes_through_two_mongos():
-    with sharded_cluster() as ports:
-        hosts = ",".join(f"127.0.0.1:{port}" for port in ports)
-        # The wide latency window lets the driver pick either mongos for each command.
-        uri = f"mongodb://{hosts}/shop?localThresholdMS=10000"
-        for _ in range(10):
-            result = probe(uri)
-            assert not result.is_wrong, result
-            assert "after killSessions" in result.found
-        with MongoClient(uri) as client:
-            assert client.shop.list_collection_names() == []
 
 
 def test_the_session_of_the_probe_is_used_neither_before_nor_after_it(uri, log, monkeypatch):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from types import TracebackType
 from typing import Self
@@ -106,6 +107,30 @@ class ReplicaSet:
                     client.admin.command("replSetFreeze", 0)
         with primary.direct() as client, contextlib.suppress(AutoReconnect):
             client.admin.command("replSetStepDown", 10, secondaryCatchUpPeriodSecs=5)
+
+    @contextlib.contextmanager
+    def stall_replication(self) -> Iterator[Callable[[], None]]:
+        """Keep the secondaries from replicating, so that no new write is majority-committed.
+
+        Heartbeats continue, so the primary stays primary. If it is killed within the context, the
+        writes since the stall are rolled back; leave the context before waiting for its successor.
+
+        Yields:
+            A function that resumes replication early. It may be called from any thread.
+        """
+        primary = self.primary(whole=True)
+        secondaries = [member for member in self.members if member is not primary]
+
+        def configure(mode: str) -> None:
+            for member in secondaries:
+                with member.direct() as client:
+                    client.admin.command("configureFailPoint", "stopReplProducer", mode=mode)
+
+        try:
+            configure("alwaysOn")
+            yield lambda: configure("off")
+        finally:
+            configure("off")
 
     @property
     def _hosts(self) -> list[str]:

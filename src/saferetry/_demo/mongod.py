@@ -55,6 +55,7 @@ class Mongod:
         self.port = free_port()
         self._replica_set = replica_set
         self._initiate = initiate
+        self._needs_initiation = initiate and replica_set is not None
         self._parameters = {
             "enableTestCommands": 1,
             "diagnosticDataCollectionEnabled": "false",
@@ -150,11 +151,12 @@ class Mongod:
         """Return whether startup is complete, initiating the replica set if necessary."""
         try:
             hello = client.admin.command("isMaster")  # MongoDB 4.2 may not support hello
-            if self._initiate and self._replica_set and not hello.get("setName"):
+            if self._needs_initiation and not hello.get("setName"):
                 member = {"_id": 0, "host": f"127.0.0.1:{self.port}"}
                 client.admin.command(
                     "replSetInitiate", {"_id": self._replica_set, "members": [member]}
                 )
+                self._needs_initiation = False
                 return False
         except ConfigurationError as exc:
             raise LabError(str(exc)) from exc  # a server too old for this driver

@@ -79,8 +79,13 @@ class Proxy:
         every: int = 1,
         delay: float = 0.0,
         on_hit: Callable[[], object] | None = None,
+        preamble: bytes = b"",
     ) -> None:
-        """Configure a proxy for the mongod at `target_port`. See `arm` for the other arguments."""
+        """Configure a proxy for the server at `target_port`.
+
+        `preamble` is sent first on each connection to it. See `arm` for the other arguments.
+        """
+        self._preamble = preamble
         self._target_port = target_port
         self._lock = threading.Lock()
         self._closing = threading.Event()
@@ -253,6 +258,7 @@ class _Link:
         # If the server is down, the client just sees its connection close.
         with self._client, self._server, contextlib.suppress(OSError):
             self._server.connect(self._target)
+            self._server.sendall(self._proxy._preamble)
             for side in (self._client, self._server):
                 side.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             replies = threading.Thread(
