@@ -14,6 +14,7 @@ from saferetry._driver.backend import backend_of
 from saferetry._driver.binding import install_binding
 from saferetry._driver.types import AnyClient
 from saferetry._idempotency.executor import run_once
+from saferetry._idempotency.former_keys import FormerKeyStore
 from saferetry._idempotency.handler import Exceptions, Handler
 from saferetry._idempotency.invocation import Invocation
 from saferetry._idempotency.model import Failure
@@ -97,7 +98,7 @@ class App:
         for handler in self._handlers.values():
             handler.check_client(client)
             handler.naming.claim(self.name, database)
-        self._store = RecordStore(client, database)
+        self._store = FormerKeyStore(client, database)
         install_binding()
 
     def once(
@@ -121,7 +122,7 @@ class App:
                 It may be a string, integer, UUID, ObjectId or bytes. If omitted, the first argument
                 must be a Kafka message. Prefix a client-chosen key with the caller's identity, or
                 one user could get another's result. If a method's objects write to different
-                collections, the key must distinguish them.
+                collections, the key must distinguish them; a key function can take `self`.
             same: the parameters that must be equal in a repeated call; by default all of them.
             retry_on: the handler's own exceptions after which it is retried with backoff.
             on_failure: called with a `Failure` instead of raising. Its writes and result are
@@ -137,6 +138,7 @@ class App:
             handler = Handler(
                 function, key=key, same=same, retry_on=retry_on, on_failure=on_failure, name=name
             )
+            handler.check_no_retry_decorator()
             return self._register(handler)
 
         return decorate
@@ -196,6 +198,8 @@ class App:
             key = batch_key if batch else None
             handler = Handler(function, key=key, retry_on=retry_on, on_failure=on_failure)
             handler.check_takes_one_argument()
+            if transaction:
+                handler.check_no_retry_decorator()
             require(
                 all(other.name != topic for other in self._topics),
                 f"the topic {topic!r} has a handler already: a second one needs an app of its own",
@@ -309,14 +313,14 @@ class App:
         handler.naming.check_ownership(self.name, store.database)
         bound = handler.bind(instance, args, kwargs)
         try:
-            key = handler.key_rule.key_of(bound.arguments)
+            key = handler.key_rule.key_of(bound.arguments, instance)
         except Exception as exc:
             if handler.on_failure is None or isinstance(exc, ConfigurationError):
                 raise
             return handler.on_failure(Failure(handler.name, None, bound.arguments, exc, attempts=0))
         identity = handler.identify(self.name, key, instance, bound.arguments)
-        invocation = Invocation(identity, handler, function, bound)
-        return backend_of(store.client).run(run_once(invocation, store))
+        invocation = Invocation(identity, handler, function, bound, instance)
+        return backend_of(store.client).run(invocation.guard(run_once(invocation, store)))
 
     def _require_store(self) -> RecordStore:
         if self._store is None:

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from bson import SON
 
 from saferetry._driver.topology import namespace_of
+from saferetry._idempotency.odm import DocumentSnapshot
 from saferetry._identity.messages import message_of
 from saferetry._serialization import SCALAR_TYPES
 
@@ -22,17 +23,30 @@ _RESTORED_IN_PLACE = (dict, OrderedDict, defaultdict, SON, list, deque)
 
 
 class ArgumentSnapshot:
-    """The arguments as they were before the first attempt."""
+    """The arguments as they were before the first attempt.
 
-    def __init__(self, arguments: Mapping[str, Any]) -> None:
+    Attributes:
+        odm: the ODM documents in the arguments and on a method's object.
+    """
+
+    def __init__(self, arguments: Mapping[str, Any], instance: object) -> None:
+        self.odm = DocumentSnapshot()
+        if instance is not None:
+            self.odm.search(instance)
         # Each container with its original items, by the container's `id`.
         self._containers: dict[int, tuple[_Container, dict[Any, Any]]] = {}
         self._arguments = {name: self._save(value) for name, value in arguments.items()}
 
+    @property
+    def restores_in_place(self) -> bool:
+        """Whether `restore` affects any object of the caller's."""
+        return bool(self._containers or self.odm.documents)
+
     def restore(self) -> dict[str, Any]:
-        """Reset the caller's containers, and return the arguments for another attempt."""
+        """Reset the caller's objects, and return the arguments for another attempt."""
+        self.odm.restore()
         for container, saved in self._containers.values():
-            items = {key: _fresh(item) for key, item in saved.items()}
+            items = {key: self._fresh(item) for key, item in saved.items()}
             if isinstance(container, list):
                 container[:] = items.values()
             elif isinstance(container, dict):
@@ -42,7 +56,7 @@ class ArgumentSnapshot:
             else:
                 container.clear()
                 container.extend(items.values())
-        return {name: _fresh(value) for name, value in self._arguments.items()}
+        return {name: self._fresh(value) for name, value in self._arguments.items()}
 
     def _save(self, value: Any) -> Any:
         """Return a container itself after saving its items, and a copy of any other value."""
@@ -51,7 +65,8 @@ class ArgumentSnapshot:
         if type(value) is tuple:
             return tuple(map(self._save, value))
         if type(value) not in _RESTORED_IN_PLACE:
-            return copy_if_possible(value)
+            self.odm.search(value)
+            return self.copy(value)
         if id(value) not in self._containers:
             saved: dict[Any, Any] = {}
             self._containers[id(value)] = (value, saved)  # first, because it may contain itself
@@ -59,20 +74,29 @@ class ArgumentSnapshot:
             saved.update({key: self._save(item) for key, item in items})
         return value
 
+    def _fresh(self, saved: Any) -> Any:
+        if type(saved) is tuple:
+            return tuple(map(self._fresh, saved))
+        return saved if type(saved) in _RESTORED_IN_PLACE else self.copy(saved)
 
-def _fresh(saved: Any) -> Any:
-    if type(saved) is tuple:
-        return tuple(map(_fresh, saved))
-    return saved if type(saved) in _RESTORED_IN_PLACE else copy_if_possible(saved)
+    def copy(self, value: T) -> T:
+        """Return a copy of a value that still holds the caller's own ODM documents."""
+        documents = self.odm.documents
+        return value if id(value) in documents else copy_if_possible(value, keep=documents)
 
 
-def copy_if_possible(value: T) -> T:
-    """Return a deep copy, or the value itself if it cannot or should not be copied."""
+def copy_if_possible(value: T, keep: Mapping[int, object] | None = None) -> T:
+    """Return a deep copy, or the value itself if it cannot or should not be copied.
+
+    Args:
+        value: what to copy.
+        keep: objects, by `id`, that the copy shares with the original.
+    """
     if type(value) in SCALAR_TYPES:
         return value
     if message_of(value) is not None or namespace_of(value) is not None:
         return value  # these may refer to a consumer or a client
     try:
-        return copy.deepcopy(value)
+        return copy.deepcopy(value, dict(keep or {}))
     except Exception:  # noqa: BLE001 - an object such as a service is passed as it is
         return value

@@ -77,7 +77,7 @@ class Executor:
                 record = yield from self._look_up()  # a concurrent call may have finished
             if record is not None:
                 self._emit("done" if self._attempts else "skipped")
-                return record["result"]
+                return self._invocation.result_of(record)
 
             outcome = yield from self._attempt()
             if isinstance(outcome, Committed):
@@ -92,7 +92,7 @@ class Executor:
 
             record = yield from self._final_lookup(outcome)
             if record is not None:
-                return record["result"]
+                return self._invocation.result_of(record)
             if isinstance(outcome, Retry):  # a transient error never goes to `on_failure`
                 self._note_unknown_outcome(outcome.error)
                 raise outcome.error

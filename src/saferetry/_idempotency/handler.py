@@ -20,6 +20,8 @@ from saferetry.errors import ConfigurationError
 
 Exceptions = type[Exception] | tuple[type[Exception], ...]
 
+_RETRY_LIBRARIES = ("backoff", "stamina", "tenacity")
+
 
 class Handler:
     """A function decorated with `App.once` or `App.topic`, which describe the arguments.
@@ -59,6 +61,7 @@ class Handler:
         self.first_parameter = parameters[0].name if parameters else ""
         self.key_rule = KeyRule(key, self._signature, self.origin)
         self._fingerprint_rule = FingerprintRule(same, key, self._signature, self.origin)
+        self._compares_first_parameter = self.first_parameter in (same or ())
 
     def _validate(self, retry_on: Exceptions) -> None:
         function = self.function
@@ -86,6 +89,16 @@ class Handler:
         else:
             problem = "is a plain function: its app needs a MongoClient"
         require(self.is_async == is_async(client), f"{self.origin} {problem}")
+
+    def check_no_retry_decorator(self) -> None:
+        """Refuse a retry decorator that would run inside the transaction."""
+        for function in filter(None, (self.function, self.on_failure)):
+            library = _retry_library_of(inspect.unwrap(function, stop=_retry_library_of))
+            require(
+                library is None,
+                f"{self.origin}: {library} would retry inside the transaction, which would commit "
+                "the writes of the failed tries too. Replace its decorator with retry_on=(...)",
+            )
 
     def check_takes_one_argument(self) -> None:
         """Refuse a function that cannot be called with just a message, or a list of them."""
@@ -123,6 +136,11 @@ class Handler:
         self, app: str, key: str, instance: object, arguments: Mapping[str, Any]
     ) -> CallIdentity:
         """Return the identity of a call; `instance` is a method's object, or None."""
+        if instance is not None and self._compares_first_parameter:
+            raise ConfigurationError(
+                f"{self.origin}: same names {self.first_parameter!r}, but a method's object cannot "
+                "be compared. Put what identifies it into the key: key=lambda self, ...: ..."
+            )
         name, qualified_name = self.naming.resolve(instance)
         return CallIdentity(
             app=app,
@@ -132,4 +150,13 @@ class Handler:
             function=qualified_name,
             databases=self._fingerprint_rule.databases_of(instance),
             is_message=any(map(holds_messages, arguments.values())),
+            details=self._fingerprint_rule.details_of(arguments),
+            former_key=self.key_rule.former_key_of(key, arguments, instance),
+            is_class_method=isinstance(instance, type),
         )
+
+
+def _retry_library_of(function: Callable[..., Any]) -> str | None:
+    """Return the retry library that defines a wrapper, whose `__module__` does not tell."""
+    package = getattr(function, "__globals__", {}).get("__name__", "").partition(".")[0]
+    return package if package in _RETRY_LIBRARIES else None

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from inspect import BoundArguments
 from typing import Any
 
-from saferetry._idempotency.arguments import ArgumentSnapshot, copy_if_possible
+from saferetry._driver.types import Document
+from saferetry._idempotency.arguments import ArgumentSnapshot
 from saferetry._idempotency.handler import Handler
 from saferetry._idempotency.model import Failure
 from saferetry._identity.call import CallIdentity
+from saferetry._steps import Steps
+from saferetry.errors import SafeRetryError
 
 
 class Invocation:
@@ -21,6 +25,7 @@ class Invocation:
         handler: the handler's options.
         function: the undecorated function, bound to its object if it is a method.
         bound: the arguments.
+        instance: a method's object, or None.
     """
 
     def __init__(
@@ -29,20 +34,43 @@ class Invocation:
         handler: Handler,
         function: Callable[..., Any],
         bound: BoundArguments,
+        instance: object,
     ) -> None:
         self.identity = identity
         self.handler = handler
         self._function = function
         self._bound = bound
+        self._instance = instance
         self._snapshot: ArgumentSnapshot | None = None
 
     def call(self) -> Any:
         """Call the function with the arguments as they were before the first attempt."""
-        if self._snapshot is None:
-            self._snapshot = ArgumentSnapshot(self._bound.arguments)
-        else:
-            self.restore_arguments()
+        self._begin_attempt()
         return self._function(*self._bound.args, **self._bound.kwargs)
+
+    def guard(self, attempts: Steps[Any]) -> Steps[Any]:
+        """Run all attempts, and then release the call's ODM documents.
+
+        Raises:
+            SafeRetryError: a document could not be rolled back.
+        """
+        try:
+            result = yield from attempts
+        except Exception as exc:
+            if not isinstance(exc, SafeRetryError):
+                self._check_documents()
+            raise
+        finally:
+            if self._snapshot is not None:
+                self._snapshot.odm.release()
+        self._check_documents()
+        return result
+
+    def result_of(self, record: Document) -> Any:
+        """Return a stored result, and undo the latest attempt's changes unless it stored it."""
+        if record.get("attempt", "") != self.identity.attempt_id:
+            self.restore_arguments()
+        return record["result"]
 
     def restore_arguments(self) -> None:
         """Undo an attempt's changes to the arguments, also for a caller that will retry."""
@@ -54,14 +82,38 @@ class Invocation:
         if self.handler.on_failure is None:
             return None
         self.restore_arguments()
+        self._check_documents()
         return Fallback(
             identity=self.identity,
             on_failure=self.handler.on_failure,
             handler_name=self.handler.name,
-            arguments=self._bound.arguments,
+            fresh_arguments=self._arguments_for_fallback,
             exception=exc,
             attempts=attempts,
         )
+
+    def _arguments_for_fallback(self) -> dict[str, Any]:
+        snapshot = self._begin_attempt()
+        return {name: snapshot.copy(value) for name, value in self._bound.arguments.items()}
+
+    def _begin_attempt(self) -> ArgumentSnapshot:
+        if self._snapshot is None:
+            self._snapshot = ArgumentSnapshot(self._bound.arguments, self._instance)
+        else:
+            self.restore_arguments()
+            self._check_documents()
+        if self._snapshot.restores_in_place:
+            self._snapshot.odm.acquire()
+            self.identity.attempt_id = secrets.token_hex(8)
+        return self._snapshot
+
+    def _check_documents(self) -> None:
+        if self._snapshot is not None and self._snapshot.odm.is_stale:
+            raise SafeRetryError(
+                f"{self.handler.origin} was rolled back, but a modified ODM document could not be, "
+                "because a concurrent call uses the same object. Reload it before repeating the "
+                "call, or load it inside the handler"
+            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,13 +123,13 @@ class Fallback:
     identity: CallIdentity
     on_failure: Callable[[Failure], Any]
     handler_name: str
-    arguments: Mapping[str, Any]
+    fresh_arguments: Callable[[], Mapping[str, Any]]
     exception: Exception
     attempts: int
 
     def call(self) -> Any:
         """Call `on_failure` with fresh copies of the arguments."""
-        arguments = {name: copy_if_possible(value) for name, value in self.arguments.items()}
+        arguments = self.fresh_arguments()
         return self.on_failure(
             Failure(self.handler_name, self.identity.key, arguments, self.exception, self.attempts)
         )

@@ -3,6 +3,8 @@
 _id:       {app, handler, key}
 function:  the handler's qualified name
 arguments: the fingerprint of the arguments
+arguments_v2: what that fingerprint leaves out; release 0.2 ignores it
+attempt:   which attempt committed, if the arguments are mutable
 databases: for a method, those that its object refers to
 result:    the return value
 expires:   when the TTL index removes the record

@@ -6,9 +6,12 @@ import hashlib
 from dataclasses import dataclass, field
 
 from saferetry._driver.types import AnyClient, Document
+from saferetry._identity.details import ArgumentDetails
 from saferetry._identity.names import is_same_function
 from saferetry._serialization import as_stored
 from saferetry.errors import KeyReusedError
+
+DETAILS_FIELD = "arguments_v2"
 
 
 @dataclass(slots=True)
@@ -23,6 +26,10 @@ class CallIdentity:
         function: the handler's qualified name; empty if it was named explicitly and so may move.
         databases: for a method, the databases that its object refers to.
         is_message: whether an argument is a Kafka message or a list of them, whatever the key.
+        details: what the fingerprint leaves out.
+        former_key: the key that release 0.2 derives for this call; empty if it is the same.
+        is_class_method: whether the call is made on a class.
+        attempt_id: identifies the latest attempt, if that can have modified the caller's objects.
         digest: a short hash of app, handler and key, which is safe to log.
     """
 
@@ -33,6 +40,10 @@ class CallIdentity:
     function: str = ""
     databases: tuple[str, ...] = ()
     is_message: bool = False
+    details: ArgumentDetails | None = None
+    former_key: str = ""
+    is_class_method: bool = False
+    attempt_id: str = ""
     digest: str = field(init=False)
 
     def __post_init__(self) -> None:
@@ -50,12 +61,16 @@ class CallIdentity:
         fields: dict[str, object] = {"function": self.function, "arguments": self.fingerprint}
         if self.databases:
             fields["databases"] = list(self.databases)
+        if self.details is not None:
+            fields[DETAILS_FIELD] = self.details.as_document()
+        if self.attempt_id:
+            fields["attempt"] = self.attempt_id
         return fields
 
     def check_same_work(self, record: Document, client: AnyClient) -> None:
         """Compare this call with the record that is stored under its key.
 
-        A missing field matches anything, so that records can be inserted by hand.
+        A missing field matches anything, as in a record of 0.2 or one inserted by hand.
 
         Raises:
             KeyReusedError: the record is of different work.
@@ -71,7 +86,10 @@ class CallIdentity:
                 "own name with name=..., or put what distinguishes them into the key. If the "
                 f"handler was only moved, pass name={self.handler!r}"
             )
-        if record.get("arguments", expected["arguments"]) != expected["arguments"]:
+        is_equal = record.get("arguments", expected["arguments"]) == expected["arguments"]
+        if is_equal and self.details is not None and DETAILS_FIELD in record:
+            is_equal = self.details.matches(record[DETAILS_FIELD])
+        if not is_equal:
             raise KeyReusedError(
                 f"{self.handler}: this idempotency key was used before with other arguments, or "
                 "the function's parameters, defaults or key have changed since. A key names one "

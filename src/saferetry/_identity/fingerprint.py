@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 import hashlib
 import inspect
@@ -16,7 +17,8 @@ from bson.binary import UuidRepresentation
 from bson.codec_options import CodecOptions
 
 from saferetry._driver.topology import namespace_of
-from saferetry._identity.keys import Key, require_parameter
+from saferetry._identity.details import ArgumentDetails, Path
+from saferetry._identity.keys import Key, batch_key, require_parameter
 from saferetry._identity.messages import message_of
 from saferetry._serialization import SCALAR_TYPES, UNENCODABLE, describe_type
 from saferetry._validation import require
@@ -52,7 +54,7 @@ class FingerprintRule:
         self._parameters = signature.parameters
 
     def fingerprint_of(self, arguments: Mapping[str, Any]) -> bytes:
-        """Return the SHA-256 of the compared arguments in canonical BSON.
+        """Return version 1: the SHA-256 of the compared arguments in canonical BSON.
 
         Raises:
             ConfigurationError: an argument cannot be encoded. The message names it.
@@ -62,6 +64,33 @@ class FingerprintRule:
             if self._is_compared(name, arguments[name]):
                 digest.update(_encode(name, _message_content(arguments[name])))
         return digest.digest()
+
+    def details_of(self, arguments: Mapping[str, Any]) -> ArgumentDetails:
+        """Return version 2, for arguments that `fingerprint_of` has accepted."""
+        details = ArgumentDetails(_encode)
+        for name, value in arguments.items():
+            if type(value) in SCALAR_TYPES:
+                continue
+            if not self._is_compared(name, value):
+                if name == self._key and (self._same is None or name in self._same):
+                    _add_key_message(details, name, value)
+            elif isinstance(value, list) and value and message_of(value[0]):
+                for index, item in enumerate(value):
+                    self._add_argument(details, (name, str(index)), item)
+            else:
+                self._add_argument(details, (name,), value)
+        return details
+
+    def _add_argument(self, details: ArgumentDetails, path: Path, value: object) -> None:
+        message = message_of(value)
+        if message is None:
+            details.add(path, value)
+            return
+        details.add(path, message.content)
+        details.add_whole((*path, "envelope"), message.envelope)
+        # Under a key of the user's, a copy at another position is a producer's duplicate.
+        if self._key is batch_key:
+            details.add_whole((*path, "position"), message.position)
 
     def databases_of(self, instance: object) -> tuple[str, ...]:
         """Return the databases that a method's object refers to; each tenant may have its own."""
@@ -79,6 +108,14 @@ class FingerprintRule:
         if parameter.kind in (parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL):
             return bool(value)
         return parameter.default is parameter.empty or not _is_equal(value, parameter.default)
+
+
+def _add_key_message(details: ArgumentDetails, name: str, value: object) -> None:
+    """Add a message that `key=` names. Its position is used again if the topic is recreated."""
+    if message := message_of(value):
+        for field, content in (message.content | message.envelope).items():
+            with contextlib.suppress(ConfigurationError):  # a deserializer has made it an object
+                details.add_whole((name, field), content)
 
 
 def _is_equal(value: object, default: object) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
 from typing import Any
@@ -14,6 +15,8 @@ from saferetry._identity.messages import message_of
 from saferetry._validation import require
 
 Key = str | Callable[..., Any] | None
+
+_ADDRESS = re.compile(r" at (0x[0-9a-fA-F]+)>")  # as in the default `repr`
 
 
 class KeyRule:
@@ -39,13 +42,19 @@ class KeyRule:
         self._origin = origin
         self._defaults = {name: each.default for name, each in signature.parameters.items()}
         self._inputs = _inputs_of(key, signature, origin) if callable(key) else []
+        self._first_parameter = next(iter(signature.parameters), "")
 
-    def key_of(self, arguments: Mapping[str, Any]) -> str:
+    def key_of(self, arguments: Mapping[str, Any], instance: object = None) -> str:
         """Return the key as text, which unlike other types survives BSON unchanged.
+
+        Args:
+            arguments: the call's arguments, by parameter name.
+            instance: a method's object, or None.
 
         Raises:
             TypeError: the key is empty or has an unsupported type.
-            ConfigurationError: there is neither a `key=` nor a Kafka message.
+            ConfigurationError: there is neither a `key=` nor a Kafka message, or the key
+                contains a memory address.
         """
         if isinstance(self._key, str):
             value = arguments.get(self._key, self._defaults[self._key])
@@ -58,10 +67,39 @@ class KeyRule:
             )
         elif self._inputs:
             values = {**self._defaults, **arguments}
+            if instance is not None:
+                values[self._first_parameter] = instance
             value = self._key(**{name: values[name] for name in self._inputs})
         else:
             value = self._key(next(iter(arguments.values())))
-        return self._as_text(value)
+        key = self._as_text(value)
+        if callable(self._key):
+            self._refuse_addresses(key, arguments, instance)
+        return key
+
+    def former_key_of(self, key: str, arguments: Mapping[str, Any], instance: object) -> str:
+        """Return the key that 0.2 derives without a method's object; empty unless it differs."""
+        if not self._takes(instance):
+            return ""
+        try:
+            former_key = self.key_of(arguments)
+        except Exception:  # noqa: BLE001 - then 0.2 cannot have completed the call
+            return ""
+        return "" if former_key == key else former_key
+
+    def _takes(self, instance: object) -> bool:
+        return instance is not None and self._first_parameter in self._inputs
+
+    def _refuse_addresses(self, key: str, arguments: Mapping[str, Any], instance: object) -> None:
+        for address in _ADDRESS.findall(key):
+            # Any other address is part of the data, such as the text of a logged error.
+            is_argument = int(address, 16) in map(id, arguments.values())
+            require(
+                not is_argument and not self._takes(instance),
+                f"{self._origin}: the idempotency key contains an object's memory address, which "
+                "is different when the call is repeated. Use an attribute that identifies the "
+                "object, such as its id",
+            )
 
     def _as_text(self, value: object) -> str:
         if message := message_of(value):

@@ -17,15 +17,18 @@ class Message:
 
     Attributes:
         position: "topic/partition/offset", which serves as the idempotency key.
-        content: the fields that are fingerprinted.
+        content: the fields in version 1 of the fingerprint.
+        envelope: the topic and the headers, which version 2 adds.
     """
 
     position: str
     content: dict[str, object]
+    envelope: dict[str, object]
 
 
 def holds_messages(value: object) -> bool:
     """Return whether a value is a Kafka message, or a list or tuple of them."""
+    value = getattr(value, "raw_message", value)  # FastStream also wraps batches
     if isinstance(value, list | tuple) and value and message_of(value[0]):
         return True
     return message_of(value) is not None
@@ -49,4 +52,18 @@ def message_of(value: object) -> Message | None:
     return Message(
         position=f"{fields['topic']}/{fields['partition']}/{fields['offset']}",
         content={name: fields[name] for name in ("key", "value", "timestamp")},
+        envelope={"topic": str(fields["topic"]), "headers": _headers_of(value)},
     )
+
+
+def _headers_of(message: object) -> list[object]:
+    """Return the headers as pairs. Without any, the libraries give None, a list or a tuple."""
+    headers = getattr(message, "headers", None)
+    if callable(headers):
+        try:
+            headers = headers()
+        except (UnicodeDecodeError, SystemError):  # confluent-kafka, if a name is not UTF-8
+            return []
+    if isinstance(headers, dict):
+        return list(headers.items())
+    return list(headers) if isinstance(headers, list | tuple) else []

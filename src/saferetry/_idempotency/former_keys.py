@@ -1,0 +1,73 @@
+"""Compatibility with the keys that release 0.2 derived from a method's object.
+
+It passed a placeholder to a key function that takes `self` or `cls`, so all objects shared one
+*former key*.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+from pymongo.errors import DuplicateKeyError
+
+from saferetry._driver.types import AnySession, Document, in_session
+from saferetry._idempotency.model import AlreadyCompletedError
+from saferetry._idempotency.store import COLLECTION, RecordStore
+from saferetry._identity.call import DETAILS_FIELD, CallIdentity
+from saferetry._steps import Steps
+from saferetry.errors import KeyReusedError
+
+
+class FormerKeyStore(RecordStore):
+    """A record store that also reads and writes under a call's former key, if it has one."""
+
+    def find(
+        self, identity: CallIdentity, session: AnySession | None = None, **options: Any
+    ) -> Steps[Document | None]:
+        """Return the record of a call, or None.
+
+        Raises:
+            KeyReusedError: the record is of different work, or may be another object's.
+        """
+        record = yield from super().find(identity, session, **options)
+        if record is not None or not identity.former_key:
+            return record
+        former = dataclasses.replace(identity, key=identity.former_key)
+        try:
+            record = yield from super().find(former, session, **options)
+        except KeyReusedError:
+            return None  # other work, so this call is still to be done
+        if record is None or DETAILS_FIELD in record:  # the latter is a copy made by `save`
+            return None
+        if identity.is_class_method:  # the handler's name identifies the class
+            return record
+        raise KeyReusedError(
+            f"{identity.handler}: saferetry 0.2 has completed this call, but for an unknown "
+            "object, because it did not pass the object to the key function. In "
+            f"{self.database}.{COLLECTION}, replace its record with one whose _id.key is that of "
+            "the object whose work was done"
+        )
+
+    def save(self, identity: CallIdentity, result: Any, session: AnySession) -> Steps[None]:
+        """Insert the record, and a copy that keeps a 0.2 process from repeating the call.
+
+        Raises:
+            AlreadyCompletedError: the record exists.
+        """
+        if identity.former_key and (yield from self.find(identity, session)):
+            raise AlreadyCompletedError
+        yield from super().save(identity, result, session)
+        if identity.former_key:
+            yield from self._copy_to_former_key(identity, session)
+
+    def _copy_to_former_key(self, identity: CallIdentity, session: AnySession) -> Steps[None]:
+        records = self._collection
+        former = {"_id": {**identity.record_id, "key": identity.former_key}}
+        if (yield lambda: records.find_one(former, **in_session(session))):
+            return
+        record = yield lambda: records.find_one({"_id": identity.record_id}, **in_session(session))
+        try:
+            yield lambda: records.insert_one({**record, **former}, **in_session(session))
+        except DuplicateKeyError:
+            raise AlreadyCompletedError from None

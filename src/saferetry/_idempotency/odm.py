@@ -1,0 +1,204 @@
+"""Rolls back mongoengine and Beanie documents along with the transaction that saved them.
+
+Such an object remembers its `id` and which of its changes are saved. If it kept that after a
+rollback, its next `save()` would omit an update or refer to a document that does not exist.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import sys
+from collections import OrderedDict, deque
+from collections.abc import Iterable
+from functools import lru_cache
+from itertools import islice
+from types import FunctionType, MemberDescriptorType, ModuleType
+from typing import Any
+
+from saferetry._driver.binding import current_transaction
+from saferetry._serialization import SCALAR_TYPES
+
+# Classes by module and name, because neither library is a dependency.
+_DOCUMENT_CLASSES = (("mongoengine.base", "BaseDocument"), ("beanie", "Document"))
+_PART_CLASSES = (("mongoengine.base.datastructures", "StrictDict"), ("pydantic.main", "BaseModel"))
+_CONTAINERS = (dict, list, set, tuple, deque)
+
+# The search is bounded, because a method's object may lead to the whole application.
+_SEARCH_DEPTH = 3  # as in `self.cart.orders[0]`
+_SEARCH_WIDTH = 20  # a container is abandoned if this many items lead to no document
+
+_in_flight: set[DocumentSnapshot] = set()
+
+
+class DocumentSnapshot:
+    """The state of a call's ODM documents before its first attempt.
+
+    Attributes:
+        documents: the documents that were found, by `id`.
+        is_stale: whether a modified document was not restored, because a concurrent call has it
+            too and might have lost its own changes.
+    """
+
+    def __init__(self) -> None:
+        self.documents: dict[int, object] = {}
+        self.is_stale = False
+        self._states: dict[int, _State] = {}
+        self._shared: set[int] = set()
+        self._transaction: object = None
+
+    def search(self, value: object) -> None:
+        """Save the documents that a value is or holds."""
+        if classes := _imported(_DOCUMENT_CLASSES):
+            self._search(value, classes, _SEARCH_DEPTH)
+
+    def acquire(self) -> None:
+        """Begin an attempt, and note which documents other transactions are using."""
+        if not self.documents:
+            return
+        self._transaction = current_transaction.get()
+        _in_flight.add(self)
+        for other in _in_flight.copy():
+            if other._transaction is not self._transaction:
+                shared = self._states.keys() & other._states.keys()
+                self._shared.update(shared)
+                other._shared.update(shared)
+
+    def release(self) -> None:
+        """End the call."""
+        _in_flight.discard(self)
+
+    def restore(self) -> None:
+        """Reset the documents in place."""
+        for address, state in self._states.items():
+            if address not in self._shared:
+                state.restore()
+            elif state.has_changed():
+                self.is_stale = True
+
+    def _search(self, value: Any, classes: tuple[type, ...], depth: int) -> bool:
+        kind = type(value)  # unlike `isinstance`, this does not evaluate a lazy proxy
+        if kind in SCALAR_TYPES or issubclass(kind, type | ModuleType | FunctionType):
+            return False
+        if issubclass(kind, classes):
+            self._save(value, classes)
+            return True
+        if not depth or str(kind.__module__).startswith(("pymongo.", "saferetry.")):
+            return False
+        if issubclass(kind, _CONTAINERS):
+            sample = _items_of(value, _SEARCH_WIDTH)
+            if not any(self._search(item, classes, depth - 1) for item in sample):
+                return False
+            members = _items_of(value)
+        else:
+            members = [*_dict_of(value).values(), *_slots_of(value).values()]
+        found = [self._search(member, classes, depth - 1) for member in members]
+        return any(found)
+
+    def _save(self, document: object, classes: tuple[type, ...]) -> None:
+        """Save a document with its containers, and its embedded and referenced documents."""
+        self.documents[id(document)] = document
+        part_classes = (*_CONTAINERS, *classes, *_imported(_PART_CLASSES))
+        pending = [document]
+        while pending:
+            part = pending.pop()
+            kind = type(part)
+            if kind in SCALAR_TYPES or id(part) in self._states:
+                continue
+            if issubclass(kind, part_classes) or dataclasses.is_dataclass(kind):
+                state = _State(part)
+                self._states[id(part)] = state
+                pending.extend(state.members())
+
+
+class _State:
+    """The items and attributes of one object. All access bypasses the ODM's change tracking."""
+
+    def __init__(self, owner: Any) -> None:
+        self._owner = owner
+        self._attributes = dict(_dict_of(owner))
+        self._slots = _slots_of(owner)
+        self._items: Any = ()
+        if isinstance(owner, dict):
+            self._items = dict(dict.items(owner))
+        elif isinstance(owner, _CONTAINERS):
+            self._items = _items_of(owner)
+
+    def members(self) -> list[object]:
+        """Return the values that the object held."""
+        return [*self._attributes.values(), *self._slots.values(), *_items_of(self._items)]
+
+    def has_changed(self) -> bool:
+        """Return whether the object holds other values now."""
+        try:
+            return self.members() != _State(self._owner).members()
+        except Exception:  # noqa: BLE001 - an array has no truth value
+            return True
+
+    def restore(self) -> None:
+        """Reset the object."""
+        owner = self._owner
+        _reset_dict(_dict_of(owner), self._attributes)
+        for slot in _slots_of(owner).keys() - self._slots.keys():
+            slot.__delete__(owner)
+        for slot, value in self._slots.items():
+            slot.__set__(owner, value)
+        if isinstance(owner, dict):
+            _reset_dict(owner, self._items)
+        elif isinstance(owner, list):
+            list.__setitem__(owner, slice(None), self._items)
+        elif isinstance(owner, set):
+            owner.intersection_update(self._items)
+            owner.update(self._items)
+        elif isinstance(owner, deque):
+            owner.clear()
+            owner.extend(self._items)
+
+
+def _imported(names: Iterable[tuple[str, str]]) -> tuple[type, ...]:
+    classes = (getattr(sys.modules.get(module), name, None) for module, name in names)
+    return tuple(each for each in classes if isinstance(each, type))
+
+
+def _items_of(container: Any, limit: int | None = None) -> list[object]:
+    base: Any = next(each for each in _CONTAINERS if isinstance(container, each))
+    iterate = dict.values if base is dict else base.__iter__
+    try:
+        return list(islice(iterate(container), limit))
+    except RuntimeError:  # another thread has resized it; copying is slower, but atomic
+        return list(islice(iterate(base.copy(container)), limit))
+
+
+def _reset_dict(target: dict[Any, Any], items: dict[Any, Any]) -> None:
+    base: Any = OrderedDict if isinstance(target, OrderedDict) else dict
+    if list(base.keys(target)) != list(items):  # avoided if possible: others may be reading
+        base.clear(target)
+    base.update(target, items)
+
+
+def _dict_of(value: object) -> dict[str, object]:
+    try:
+        attributes: dict[str, object] = object.__getattribute__(value, "__dict__")
+    except Exception:  # noqa: BLE001 - there is none, or it is that of an unbound proxy
+        return {}
+    return attributes
+
+
+def _slots_of(value: object) -> dict[MemberDescriptorType, object]:
+    kind: type = type(value)
+    values = {}
+    for slot in _declared_slots(kind):
+        with contextlib.suppress(AttributeError):  # not assigned
+            values[slot] = slot.__get__(value)
+    return values
+
+
+@lru_cache(maxsize=1024)
+def _declared_slots(kind: type) -> list[MemberDescriptorType]:
+    return [
+        member
+        for base in kind.__mro__
+        if "__slots__" in vars(base)
+        for member in vars(base).values()
+        if type(member) is MemberDescriptorType
+    ]

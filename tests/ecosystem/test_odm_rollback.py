@@ -1,0 +1,199 @@
+"""The caller's mongoengine and Beanie documents agree with what was committed."""
+
+import asyncio
+import contextvars
+from dataclasses import dataclass
+from typing import Any
+
+import beanie
+import mongoengine
+import pydantic
+import pytest
+from pymongo.errors import AutoReconnect
+
+from saferetry._transaction.transaction import ServerTransaction
+from saferetry.errors import SafeRetryError
+from tests.support.driving import api, done
+from tests.support.service import async_only, service
+
+__all__ = ["api", "service"]
+
+
+class EngineLine(mongoengine.EmbeddedDocument):
+    quantity = mongoengine.IntField(default=0)
+
+
+class EngineOrder(mongoengine.Document):
+    total = mongoengine.IntField(default=0)
+    lines = mongoengine.EmbeddedDocumentListField(EngineLine, default=lambda: [EngineLine()])
+    notes = mongoengine.ListField()
+    meta = {"collection": "c"}  # noqa: RUF012 - mongoengine's convention
+
+
+class BeanieLine(pydantic.BaseModel):
+    quantity: int = 0
+
+
+class BeanieOrder(beanie.Document):
+    total: int = 0
+    lines: list[BeanieLine] = pydantic.Field(default_factory=lambda: [BeanieLine()])
+    notes: list[str] = pydantic.Field(default_factory=list)
+
+    class Settings:
+        name = "c"
+        use_state_management = True
+        use_revision = True
+
+
+@dataclass(slots=True)
+class Cart:
+    orders: list[Any]
+
+
+@pytest.fixture
+async def order(service):
+    """An unsaved document: Beanie's for the async API, mongoengine's for the sync one."""
+    service.plain_db.create_collection("c")
+    if service.api.is_async:
+        await beanie.init_beanie(database=service.db, document_models=[BeanieOrder])
+        yield BeanieOrder()
+    else:
+        mongoengine.connect(
+            service.db.name,
+            mongo_client_class=lambda **_: service.client,
+            uuidRepresentation="standard",
+        )
+        EngineOrder.ensure_indexes()
+        yield EngineOrder()
+        mongoengine.disconnect()
+
+
+async def save(order):
+    await done(
+        order.save_changes() if isinstance(order, BeanieOrder) and order.id else order.save()
+    )
+
+
+async def pay(order):
+    order.lines[0].quantity += 1
+    order.notes.append("paid")
+    await save(order)
+
+
+async def assert_paid_once(service, order):
+    assert service.stored() == [order.id]
+    assert service.stored("total") == [order.total]
+    assert service.stored("notes") == [order.notes] == [["paid"]]
+    assert service.stored("lines") == [[{"quantity": 1}]]
+    order.lines[0].quantity += 1  # changes are still tracked
+    await save(order)
+    assert service.stored("lines") == [[{"quantity": 2}]]
+
+
+@pytest.mark.parametrize("is_stored", [False, True], ids=["new", "stored"])
+@pytest.mark.parametrize("place", ["argument", "in an argument", "on self"])
+async def test_document_is_rolled_back_after_a_failure_and_a_conflict(
+    service, order, place, is_stored
+):
+    class Checkout:
+        def __init__(self):
+            self.cart = Cart([order] if place == "on self" else [])
+
+        @service.once(same=())
+        async def submit(self, key, order, cart):
+            await pay(order or (cart or self.cart).orders[0])
+            if service.runs == 1:
+                raise ValueError("declined")
+            await done(service.db.stock.find_one())
+            if service.runs == 2:
+                contextvars.Context().run(service.plain_db.stock.update_one, {}, {"$inc": {"n": 1}})
+            await done(service.db.stock.update_one({}, {"$inc": {"n": 1}}))
+
+    service.plain_db.stock.insert_one({"n": 0})
+    if is_stored:
+        await save(order)
+    order.total = 5
+    argument = order if place == "argument" else None
+    cart = Cart([order]) if place == "in an argument" else None
+    with pytest.raises(ValueError, match="declined"):
+        await done(Checkout().submit("k", argument, cart))
+    await done(Checkout().submit("k", argument, cart))
+    assert service.runs >= 3
+    assert order.total == 5
+    await assert_paid_once(service, order)
+
+
+async def test_on_failure_of_a_nested_call_gets_the_callers_document(service, order):
+    async def settle(failure):
+        await pay(failure.arguments["order"])
+
+    @service.once(same=(), on_failure=service.api.function(settle))
+    async def inner(key, order):
+        await pay(order)
+        raise ValueError
+
+    @service.once(same=())
+    async def outer(key, order):
+        await done(inner(key, order))
+
+    await done(outer("k", order))
+    await assert_paid_once(service, order)
+
+
+async def test_document_is_kept_if_only_the_record_shows_the_commit(service, order, monkeypatch):
+    commit = ServerTransaction.commit
+
+    def commit_without_reply(transaction):
+        yield from commit(transaction)
+        raise AutoReconnect
+
+    @service.once(same=())
+    async def submit(key, order):
+        await pay(order)
+
+    monkeypatch.setattr(ServerTransaction, "commit", commit_without_reply)
+    await done(submit("k", order))
+    await assert_paid_once(service, order)
+
+
+async def test_document_is_rolled_back_if_a_concurrent_call_wins(service, order):
+    winner = type(order)()
+
+    @service.once(same=())
+    async def submit(key, order):
+        await pay(order)
+        if service.runs == 1:
+            call = contextvars.Context().run(submit, key, winner)
+            if service.api.is_async:
+                await asyncio.create_task(call, context=contextvars.Context())
+
+    await done(submit("k", order))
+    assert order.id is None
+    await assert_paid_once(service, winner)
+
+
+@async_only
+async def test_rollback_is_refused_while_another_call_uses_the_document(service, order):
+    has_started = asyncio.Event()
+    is_modified = asyncio.Event()
+
+    @service.once(same=(), retry_on=TimeoutError)
+    async def check(key, order):
+        has_started.set()
+        await is_modified.wait()
+        if service.runs == 2:
+            raise TimeoutError
+
+    @service.once(same=())
+    async def submit(key, order):
+        order.total = 5
+        is_modified.set()
+        await asyncio.wait([checking])
+        await pay(order)
+
+    checking = asyncio.create_task(check("k", order))
+    await has_started.wait()
+    await submit("k", order)
+    with pytest.raises(SafeRetryError, match="concurrent call"):
+        await checking
+    assert service.stored("total") == [5]
