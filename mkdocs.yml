@@ -25,6 +25,7 @@ nav:
       - kafka.md
       - testing.md
       - operations.md
+      - sharding.md
   - Reference:
       - guarantees.md
       - performance.md

@@ -83,6 +83,16 @@ def test_missing_or_incorrect_ttl_index_is_reported(mongod, admin, database_name
         records.create_index("expires")
 
 
+def test_ttl_advice_drops_only_the_incorrect_index(mongod, admin, database_name):
+    records = admin[database_name].saferetry_records
+    records.create_index(["function", "expires"])
+    records.create_index("expires", name="late", expireAfterSeconds=60)
+    assert required_changes(mongod.uri.replace("/?", f"/{database_name}?"))["records"] == (
+        'run in mongosh: db.saferetry_records.dropIndex("late"); '
+        "db.saferetry_records.createIndex({expires: 1}, {expireAfterSeconds: 0})"
+    )
+
+
 def test_unreachable_servers_are_reported(monkeypatch):
     monkeypatch.setattr("saferetry._cli.doctor._TIMEOUT_SECONDS", 0.3)
     assert required_changes("mongodb://127.0.0.1:1", "--kafka", "127.0.0.1:1").keys() == {
@@ -118,6 +128,15 @@ def test_missing_privileges_are_reported_with_the_grant_command(auth_server):
     assert required_changes(uri)["rights"].endswith(
         'db.getSiblingDB("admin").grantRolesToUser("reader", [{role: "readWrite", db: "shop"}])'
     )
+
+
+def test_checks_continue_without_the_listIndexes_privilege(auth_server):
+    uri = reader_uri(auth_server).replace("/shop?", "/other?")
+    assert required_changes(uri, "--facts").keys() == {"rights", "facts"}
+
+
+def test_a_uri_without_the_required_credentials_is_reported(auth_server):
+    assert "credentials" in required_changes(auth_server.uri)["rights"]
 
 
 def test_probe_reports_the_role_that_it_needs(auth_server):

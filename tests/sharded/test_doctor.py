@@ -25,3 +25,30 @@ def test_the_probe_passes_through_two_mongos(doctor, cluster, admin, database_na
         assert [finding for finding in findings.values() if finding.is_wrong] == []
         assert "after killSessions" in findings["facts"].found
     assert admin[database_name].list_collection_names() == []
+
+
+def test_a_second_mongos_is_recommended(doctor, cluster, database_name, load_balanced_uri):
+    assert "second mongos" in doctor(cluster.uri(database_name, router=0))["routers"].change
+    assert not doctor()["routers"].change
+    assert not doctor(load_balanced_uri)["routers"].change
+
+
+def test_a_database_that_does_not_exist_yet_needs_no_change(doctor, cluster):
+    findings = doctor(cluster.uri("absent"), user=cluster.root_login)
+    assert [finding for finding in findings.values() if finding.is_wrong] == []
+    assert "shard key" in findings["upserts"].found
+
+
+@pytest.mark.parametrize("collection", ["saferetry_records", "saferetry_progress"])
+def test_a_shard_key_that_allows_duplicate_ids_requires_a_change(doctor, shard, collection):
+    shard(collection)
+    finding = doctor()["shard keys"]
+    assert finding.is_wrong
+    assert f'.{collection}", {{_id: "hashed"}})' in finding.change
+
+
+def test_a_hashed_id_is_accepted_as_shard_key(doctor, admin, database_name):
+    admin.admin.command(
+        "shardCollection", f"{database_name}.saferetry_records", key={"_id": "hashed"}
+    )
+    assert [finding for finding in doctor().values() if finding.is_wrong] == []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import platform
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from pymongo.read_preferences import ReadPreference
 
 from saferetry._cli.server_probe import probe
 from saferetry._driver.topology import is_standalone
+from saferetry._error_codes import Code
 from saferetry._idempotency.store import COLLECTION as RECORDS_COLLECTION
 from saferetry._kafka.offsets import COLLECTION as OFFSETS_COLLECTION
 from saferetry._retry.client_state import state_of
@@ -24,6 +26,11 @@ from saferetry.client import MongoClient
 _Document = dict[str, Any]
 
 _TIMEOUT_SECONDS = 10.0
+# An `_id` of the right shape for each collection, to ask mongos how it would route a lookup.
+_SAMPLE_IDS: dict[str, _Document] = {
+    RECORDS_COLLECTION: {"app": "", "handler": "", "key": ""},
+    OFFSETS_COLLECTION: {"app": "", "topic": "", "id": "", "partition": 0},
+}
 _REQUIRED_ACTIONS = {
     RECORDS_COLLECTION: {"find", "insert", "createIndex", "listIndexes"},
     OFFSETS_COLLECTION: {"find", "insert", "update"},
@@ -82,6 +89,8 @@ def examine(
             yield from _check_default_database(client)
             yield _check_privileges(database)
             yield _check_record_expiry(database, state_of(client).settings.keep_days)
+            if _is_mongos(hello):
+                yield from _check_sharding(database)
             if with_probe:
                 yield _run_probe(uri, database.name, f"{versions}, server {server_version}")
     except (PyMongoError, ValueError) as exc:
@@ -97,10 +106,14 @@ def examine(
         yield _check_kafka(kafka)
 
 
+def _is_mongos(hello: _Document) -> bool:
+    return hello.get("msg") == "isdbgrid"
+
+
 def _check_topology(
     client: MongoClient[_Document], hello: _Document, server_version: str
 ) -> Finding:
-    if hello.get("msg") == "isdbgrid":
+    if _is_mongos(hello):
         return Finding("server", f"mongos {server_version}")
     if "setName" not in hello:
         return Finding(
@@ -188,7 +201,7 @@ def _check_default_database(client: MongoClient[_Document]) -> Iterator[Finding]
 def _check_privileges(database: Database[_Document]) -> Finding:
     auth_info = database.client.admin.command("connectionStatus", showPrivileges=True)["authInfo"]
     if not auth_info["authenticatedUsers"]:
-        return Finding("rights", "no credentials in the URI")
+        return _check_anonymous_access(database)
     user = auth_info["authenticatedUsers"][0]["user"]
     missing = _missing_actions(auth_info["authenticatedUserPrivileges"], database.name)
     if not missing:
@@ -201,6 +214,21 @@ def _check_privileges(database: Database[_Document]) -> Finding:
         f'run in mongosh: db.getSiblingDB("{auth_source}").grantRolesToUser("{user}", {roles})',
         is_wrong=True,
     )
+
+
+def _check_anonymous_access(database: Database[_Document]) -> Finding:
+    try:
+        database[RECORDS_COLLECTION].find_one({}, ["_id"])
+    except OperationFailure as exc:
+        if exc.code != Code.UNAUTHORIZED:
+            raise
+        return Finding(
+            "rights",
+            "the server requires authentication",
+            "add credentials to the URI",
+            is_wrong=True,
+        )
+    return Finding("rights", "no credentials in the URI")
 
 
 def _missing_actions(privileges: list[_Document], database: str) -> set[str]:
@@ -223,27 +251,93 @@ def _missing_actions(privileges: list[_Document], database: str) -> set[str]:
 
 def _check_record_expiry(database: Database[_Document], keep_days: float) -> Finding:
     """Report the size of the idempotency records, and whether a TTL index expires them."""
-    indexes = database[RECORDS_COLLECTION].index_information().values()
-    expiry_indexes = [index for index in indexes if "expires" in dict(index["key"])]
+    records = database[RECORDS_COLLECTION]
     try:
-        stats = database.command("collStats", RECORDS_COLLECTION)
-    except OperationFailure:
-        return Finding("records", "size unknown: this user cannot run collStats")
-    found = (
-        f"{stats['count']:,} idempotency records in {database.name}.{RECORDS_COLLECTION}, "
-        f"{stats['storageSize'] / 1e6:,.1f} MB"
-    )
-    index_is_missing = stats["count"] and not expiry_indexes
-    index_is_wrong = any(index.get("expireAfterSeconds") != 0 for index in expiry_indexes)
-    if index_is_missing or index_is_wrong:
+        indexes = records.index_information()
+        has_records = records.find_one({}, ["_id"]) is not None
+    except OperationFailure as exc:
+        if exc.code != Code.UNAUTHORIZED:
+            raise
+        return Finding("records", "TTL index unknown: this user lacks listIndexes or find")
+    found = _describe_records(database)
+
+    # Only a single-field index can be a TTL index.
+    expiry_by_index = {
+        name: index.get("expireAfterSeconds")
+        for name, index in indexes.items()
+        if list(dict(index["key"])) == ["expires"]
+    }
+    wrong_indexes = [name for name, seconds in expiry_by_index.items() if seconds != 0]
+    calls = [f"dropIndex({json.dumps(name)})" for name in wrong_indexes]
+    if 0 not in expiry_by_index.values() and (has_records or wrong_indexes):
+        calls.append("createIndex({expires: 1}, {expireAfterSeconds: 0})")
+    if calls:
+        commands = "; ".join(f"db.{RECORDS_COLLECTION}.{call}" for call in calls)
         return Finding(
             "records",
             f"{found}, with a missing or incorrect TTL index",
-            f"run in mongosh: db.{RECORDS_COLLECTION}.dropIndexes(); "
-            f"db.{RECORDS_COLLECTION}.createIndex({{expires: 1}}, {{expireAfterSeconds: 0}})",
+            f"run in mongosh: {commands}",
             is_wrong=True,
         )
     return Finding("records", f"{found}, retained for {keep_days} days")
+
+
+def _describe_records(database: Database[_Document]) -> str:
+    records = f"idempotency records in {database.name}.{RECORDS_COLLECTION}"
+    try:
+        stats = database.command("collStats", RECORDS_COLLECTION)
+    except OperationFailure as exc:
+        return f"{records}, size unknown (collStats: {_code_name(exc)})"
+    return f"{stats.get('count', 0):,} {records}, {stats.get('storageSize', 0) / 1e6:,.1f} MB"
+
+
+def _check_sharding(database: Database[_Document]) -> Iterator[Finding]:
+    yield _check_routers(database.client)
+    yield _check_shard_keys(database)
+    yield Finding(
+        "upserts",
+        "outside a handler, an upsert into a sharded collection can be retried safely only if its "
+        "filter has the full shard key",
+    )
+
+
+def _check_routers(client: pymongo.MongoClient[_Document]) -> Finding:
+    if client.options.load_balanced:
+        return Finding("routers", "behind a load balancer")
+    count = len(client.topology_description.server_descriptions())
+    if count > 1:
+        return Finding("routers", f"{count} mongos in the URI")
+    return Finding(
+        "routers",
+        "one mongos in the URI: no retry can succeed while it is down",
+        "add a second mongos to the URI, or loadBalanced=true if this is a load balancer",
+    )
+
+
+def _check_shard_keys(database: Database[_Document]) -> Finding:
+    """Check that `_id` determines the shard, because it is unique only within a shard."""
+    try:
+        scattered = [name for name in _SAMPLE_IDS if _count_targeted_shards(database, name) > 1]
+    except OperationFailure as exc:
+        return Finding("shard keys", f"unknown (explain: {_code_name(exc)})")
+    if not scattered:
+        return Finding("shard keys", "each idempotency record and offset belongs to one shard")
+    commands = "; ".join(
+        f'sh.reshardCollection("{database.name}.{name}", {{_id: "hashed"}})' for name in scattered
+    )
+    return Finding(
+        "shard keys",
+        f"_id does not determine the shard in {' and '.join(scattered)}: work may be applied twice",
+        f"run in mongosh: {commands}",
+        is_wrong=True,
+    )
+
+
+def _count_targeted_shards(database: Database[_Document], collection: str) -> int:
+    """Explain a lookup by `_id`. Unlike reading the shard key, that needs only `find`."""
+    lookup = {"find": collection, "filter": {"_id": _SAMPLE_IDS[collection]}}
+    explanation = database.command("explain", lookup, verbosity="queryPlanner")
+    return len(explanation["queryPlanner"]["winningPlan"].get("shards", ()))
 
 
 def _check_kafka(config: Mapping[str, str]) -> Finding:
