@@ -135,6 +135,10 @@ def ship_and_be_killed(shop: Shop, _proxy: Proxy) -> None:
     consumer = get_context("spawn").Process(target=ship, args=(shop, True))
     consumer.start()
     consumer.join()
+    if consumer.exitcode != -signal.SIGKILL:
+        raise LabError(
+            f"expected the consumer to be killed, but it exited with status {consumer.exitcode}"
+        )
     ship(shop, crash=False)  # the message was never acknowledged, so it is redelivered
 
 
