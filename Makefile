@@ -4,6 +4,7 @@
 #   make pytest        the tests alone: PYTEST_ARGS=tests/retry
 #   make matrix        the tests on MongoDB 6.0, 7.0, 8.0 and 8.3: VERSIONS="7.0 8.3"
 #   make campaign      random handlers under random faults: SEED=7 RECORDS=4000 NODES=3 MONGODB=8.3 PYMONGO=4.17.0
+#                      on a sharded cluster: TOPOLOGY=sharded; until so many faults were seen: FAULTS=10000
 #   make campaign-long the same until 20,000 faults were seen, on each of VERSIONS and on three members of 8.0
 #   make mutants       mutation tests: removing any one safety rule must be detected
 #   make soak          a million calls through one client, checking for leaks: RECORDS=20000
@@ -15,7 +16,7 @@ PYTHON ?= python3
 VENV ?= .venv
 WORKERS ?= 4
 SEED ?= 1
-FAULTS ?= 20000
+TOPOLOGY ?= replica-set
 NODES ?= 1
 VERSIONS ?= 6.0 7.0 8.0 8.3
 BEANIE ?= .out/beanie
@@ -99,14 +100,15 @@ campaign campaign-long: $(VENV)/.dev
 	$(PIP_INSTALL) --target $@ pymongo==$*
 
 campaign:
-	$(BIN)/python -m tests.campaign --seed $(SEED) --records $(or $(RECORDS),4000) --nodes $(NODES)
+	$(BIN)/python -m tests.campaign --seed $(SEED) --records $(or $(RECORDS),4000) --faults $(or $(FAULTS),0) \
+		--topology $(TOPOLOGY) --nodes $(NODES)
 
 # One line for each server in the table at the end.
 campaign-long:
 	rm -f .out/campaign-*.txt; mkdir -p .out
 	status=0; for run in $(VERSIONS:%=%/1) 8.0/3; do \
 		LAB_MONGOD= LAB_MONGODB_SERIES=$${run%/*} $(BIN)/python -m tests.campaign --seed $(SEED) \
-			--faults $(FAULTS) --nodes $${run#*/} > .out/campaign-$${run%/*}-$${run#*/}.txt || status=1; \
+			--faults $(or $(FAULTS),20000) --nodes $${run#*/} > .out/campaign-$${run%/*}-$${run#*/}.txt || status=1; \
 	done; tail -qn1 .out/campaign-*.txt; exit $$status
 
 mutants: $(VENV)/.dev

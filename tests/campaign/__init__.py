@@ -8,9 +8,10 @@ workers that it is delivered to and the faults that hit its commands.
     worker       a process that runs cases, as told by a `jobs.Job`
     delivery     triggers the faults of a case inside a worker
     network      the proxy that injects them
+    deployments  the servers, with their failovers, rollbacks and chunk migrations
     oracle       compares documents and results with the reference run
     cold_starts  tests the first calls of a new process, `cold_worker`
-    campaign     starts the servers and supervises the workers
+    campaign     runs the batches and supervises the workers
 
 `mutants` (mutation testing) and `soak` (resource leaks) are separate programs.
 """

@@ -6,6 +6,7 @@ Exits with status 1 if a case or a cold start fails, or if a transaction is left
 from __future__ import annotations
 
 import argparse
+import shlex
 import sys
 import time
 from collections import Counter
@@ -29,9 +30,10 @@ def main() -> int:
 
     started = time.monotonic()
     reports = []
-    with Campaign(options.seed, nodes=options.nodes) as campaign:
+    sharded = options.topology == "sharded"
+    with Campaign(options.seed, nodes=options.nodes, sharded=sharded) as campaign:
         for report in campaign.run(options.only or 0, count, focus=options.focus):
-            _print_batch(report, options.seed)
+            _print_batch(report, reproduction_flags(options))
             reports.append(report)
             if options.faults and campaign.fault_counts.total() >= options.faults:
                 break
@@ -45,16 +47,23 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--records", type=int, default=300, help="number of cases to run")
     parser.add_argument("--faults", type=int, default=0, help="run until this many were injected")
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=1, help="replica set size")
+    parser.add_argument("--topology", choices=("replica-set", "sharded"), default="replica-set")
     parser.add_argument("--only", type=int, help="run only the case with this number")
     parser.add_argument("--focus", default="", help="use only the named handlers and faults")
     return parser.parse_args()
 
 
-def _print_batch(report: Report, seed: int) -> None:
+def reproduction_flags(options: argparse.Namespace) -> str:
+    """Return the arguments that draw the same cases on the same kind of deployment."""
+    flags = f"--seed {options.seed} --topology {options.topology} --nodes {options.nodes}"
+    return f"{flags} --focus {shlex.quote(options.focus)}" if options.focus else flags
+
+
+def _print_batch(report: Report, flags: str) -> None:
     for number, problem in report.failed_cases.items():
-        print(f"--seed {seed} --only {number}: {problem}")
+        print(f"{flags} --only {number}: {problem}")
     for problem in report.failed_cold_starts:
-        print(f"--seed {seed}: {problem}")
+        print(f"{flags}: {problem}")
     for transaction in report.abandoned_transactions:
         print(f"abandoned transaction: {transaction}")
     print(f"  calls: {_format_counts(report.outcome_counts)}", flush=True)
@@ -72,7 +81,8 @@ def _print_summary(campaign: Campaign, reports: list[Report], minutes: float) ->
     print(f"  faults: {_format_counts(campaign.fault_counts)}")
     # A single line, because `make campaign-long` shows the last line of each run.
     print(
-        f"MongoDB {campaign.server_version}, nodes: {campaign.nodes}, PyMongo {pymongo.version}: "
+        f"MongoDB {campaign.server_version}, {campaign.deployment.name}, "
+        f"PyMongo {pymongo.version}: "
         f"{failures} failures in {cases} cases and {cold_starts} cold starts, "
         f"{faults} faults ({faults / minutes:.0f} per minute); "
         f"PyMongo with a retry loop: {control_failures} failures in {control_cases} cases"

@@ -52,6 +52,7 @@ class Handler:
         modes: Whether it can run decorated, undecorated or both.
         may_fail_in: The modes in which it may raise. If decorated, it must then store nothing.
         may_omit_writes: Whether writes may be missing, because it does not see all of them through.
+        may_write_later: Whether its tasks may still write after it has returned.
         before: Called as `before(shop, case)` before each delivery, outside the transaction.
         on_failure: The failure handler for `@app.once`, called with the shop and the `Failure`.
     """
@@ -62,6 +63,7 @@ class Handler:
     modes: Sequence[str] = (DECORATED, CLIENT_ONLY)
     may_fail_in: Sequence[str] = ()
     may_omit_writes: bool = False
+    may_write_later: bool = False
     before: CoroutineFunction | None = None
     on_failure: CoroutineFunction | None = None
 
@@ -364,7 +366,7 @@ class Shop:
         await asyncio.shield(self.orders.insert_one({"case": case}))
         await asyncio.wait_for(self.orders.insert_one({"case": case}), 60)
 
-    @register(apis=[ASYNC], modes=[DECORATED])
+    @register(apis=[ASYNC], modes=[DECORATED], may_write_later=True)
     async def leaves_while_others_write(self, case: int, lines: list[str]) -> None:
         writes = [
             asyncio.create_task(self.lines.insert_one({"case": case, "line": line}))

@@ -34,7 +34,8 @@ class Job:
         seed: See `plans.draw_plan`.
         focus: See `plans.draw_plan`.
         variant: The value of a `Variant`.
-        uri: The replica set under test.
+        uri: The deployment under test.
+        has_failovers: Whether it can lose writes that were acknowledged with `w=1`.
         other_cluster_uri: An unrelated deployment.
         folder: Holds the logs and the fault requests for the proxy.
         start: The number of the first case.
@@ -47,6 +48,7 @@ class Job:
     focus: str
     variant: str
     uri: str
+    has_failovers: bool
     other_cluster_uri: str
     folder: str
     start: int
@@ -83,4 +85,5 @@ class WorkerLog:
 
 def read_log(path: Path) -> list[list[Any]]:
     """Return the lines of a worker's log, each as `[event, case, *details]`."""
-    return [json.loads(line) for line in path.read_text().splitlines()]
+    *lines, _unfinished = path.read_text().split("\n")
+    return [json.loads(line) for line in lines]

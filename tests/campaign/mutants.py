@@ -1,7 +1,7 @@
 """Mutation testing: remove each rule in `rules.txt` from the source, and expect a test to fail.
 
 `python -m tests.campaign.mutants [TEXT]` runs all mutants, or those whose rule contains TEXT. It
-exits with status 1 if a mutant survives.
+exits with status 1 if a mutant survives or is invalid.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from unittest import mock
 
 import pytest
 
@@ -28,6 +29,10 @@ _SEED = 1
 # (first case, count). The first batch is small because it already kills most mutants.
 _BATCHES = ((0, 60), (60, 420), (480, 420))
 _STALL_TIMEOUT = 20.0  # seconds
+
+
+class InvalidMutantError(Exception):
+    """A mutant cannot be tested, so its entry in `rules.txt` needs updating."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +54,8 @@ class Mutant:
         """Write a mutated copy of the package into `folder`.
 
         Raises:
-            LookupError: The quote does not occur exactly once, so `rules.txt` needs updating.
+            InvalidMutantError: The quote does not occur exactly once, or the result does not
+                compile.
         """
         before, old, new, after = re.split("«| →|»", self.text)
         groups = [f"({_pattern_for(code)})" for code in (before, old, after)]
@@ -60,10 +66,14 @@ class Mutant:
             for match in pattern.finditer(path.read_text())
         ]
         if len(matches) != 1:
-            raise LookupError(f"{self.rule}: the quote occurs {len(matches)} times in the source")
+            raise InvalidMutantError(f"the quote occurs {len(matches)} times in the source")
         path, match = matches[0]
         start, end = match.span(2)
         mutated = match.string[:start] + new.strip() + match.string[end:]
+        try:
+            compile(mutated, path, "exec")
+        except SyntaxError as exc:
+            raise InvalidMutantError(f"the mutant does not compile: {exc}") from exc
         package = folder / _SOURCE.name
         shutil.copytree(_SOURCE, package)
         (package / path.relative_to(_SOURCE)).write_text(mutated)
@@ -92,18 +102,23 @@ def first_failure(mutant: Mutant, campaign: Campaign) -> str:
     with TemporaryDirectory(prefix="mutant-") as folder:
         mutant.write(Path(folder))
         # Makes child processes import the mutated package.
-        os.environ["PYTHONPATH"] = folder
-        if mutant.focus.startswith("tests/"):
-            return _first_pytest_failure(shlex.split(mutant.focus))
-        return _first_campaign_failure(campaign, mutant.focus)
+        with mock.patch.dict(os.environ, PYTHONPATH=folder):
+            if mutant.focus.startswith("tests/"):
+                return _first_pytest_failure(shlex.split(mutant.focus))
+            return _first_campaign_failure(campaign, mutant.focus)
 
 
 def _first_pytest_failure(arguments: list[str]) -> str:
     command = [sys.executable, "-m", "pytest", "-qx", "-p", "no:cacheprovider", *arguments]
     process = subprocess.run(command, check=False, capture_output=True, text=True)
-    if process.returncode != pytest.ExitCode.TESTS_FAILED:
+    if process.returncode == pytest.ExitCode.OK:
         return ""
-    return "".join(re.findall("^FAILED.*", process.stdout, re.MULTILINE))
+    if failure := re.search("^FAILED.*", process.stdout, re.MULTILINE):
+        return failure[0]
+    raise InvalidMutantError(
+        f"pytest exited with status {process.returncode} although no test failed; "
+        f"check that the mutant can be imported and that `{shlex.join(arguments)}` selects tests"
+    )
 
 
 def _first_campaign_failure(campaign: Campaign, focus: str) -> str:
@@ -125,17 +140,22 @@ def main() -> int:
     text = " ".join(sys.argv[1:])
     selected = [mutant for mutant in load_mutants() if text in mutant.rule]
     survivors = 0
+    errors = 0
     started = time.monotonic()
     with Campaign(_SEED, stall_timeout=_STALL_TIMEOUT, control_share=0) as campaign:
         for mutant in selected:
             mutant_started = time.monotonic()
-            failure = first_failure(mutant, campaign)
+            try:
+                failure = first_failure(mutant, campaign)
+            except InvalidMutantError as exc:
+                errors += 1
+                failure = f"ERROR: {exc}"
             if not failure:
                 survivors += 1
             elapsed = time.monotonic() - mutant_started
             print(f"{elapsed:3.0f} s  {mutant.rule}: {failure[:200] or 'SURVIVED'}", flush=True)
-    print(f"survived: {survivors}, after {time.monotonic() - started:.0f} s")
-    return 1 if survivors else 0
+    print(f"survived: {survivors}, errors: {errors}, after {time.monotonic() - started:.0f} s")
+    return 1 if survivors or errors else 0
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ from typing import Any
 
 from pymongo import MongoClient
 from pymongo.database import Database
+from pymongo.read_concern import ReadConcern
 
 from tests.campaign.jobs import Event, Job, Variant, read_log
 from tests.campaign.plans import Plan, draw_plan
@@ -73,10 +74,35 @@ def compare_with_reference(client: MongoClient, job: Job) -> Report:
             plan, effects[case], expected_effects[case], outcomes[case], expected_outcomes[case][0]
         )
         if problem:
-            report.failed_cases[case] = (
-                f"{plan.handler.name} ({plan.mode}, {plan.faults}, {plan.positions}): {problem}"
-            )
+            report.failed_cases[case] = _describe(plan, problem)
     return report
+
+
+def find_unreplicated_successes(client: MongoClient, job: Job) -> dict[int, str]:
+    """Describe the cases that have returned although a rollback would still undo their writes.
+
+    The final comparison alone could miss them, because a later delivery redoes the lost work.
+    """
+    # The workers keep running, so the order of these reads matters.
+    outcomes = _read_outcomes(job.folder, job.variant)
+    applied = _read_effects(client.get_database(job.variant, read_concern=ReadConcern("local")))
+    durable = _read_effects(client.get_database(job.variant, read_concern=ReadConcern("majority")))
+
+    problems = {}
+    for case in job.cases:
+        has_returned = any(outcome.event == Event.RETURNED for outcome in outcomes[case])
+        if has_returned and applied[case] != durable[case]:
+            plan = draw_plan(job.seed, case, job.focus)
+            if not plan.handler.may_omit_writes and not plan.handler.may_write_later:
+                problem = (
+                    f"returned when a majority had {dict(durable[case])} of {dict(applied[case])}"
+                )
+                problems[case] = _describe(plan, problem)
+    return problems
+
+
+def _describe(plan: Plan, problem: str) -> str:
+    return f"{plan.handler.name} ({plan.mode}, {plan.faults}, {plan.positions}): {problem}"
 
 
 def _find_problem(

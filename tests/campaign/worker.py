@@ -146,7 +146,7 @@ class Worker:
         return library.AsyncMongoClient if self._is_async else library.MongoClient
 
     def _connect(self, library, **options):
-        """Connect to the replica set with a client from `library`: saferetry or pymongo."""
+        """Connect to the deployment with a client from `library`: saferetry or pymongo."""
         database_name = self._job.variant
 
         class TenantClient(self._client_class(library)):
@@ -166,7 +166,7 @@ class Worker:
 
     def _create_shop(self, client) -> Shop:
         database = client["tenant"]
-        other_client = self._connect(pymongo, w=1)
+        other_client = self._connect(pymongo, w="majority" if self._job.has_failovers else 1)
         other_cluster = self._client_class(pymongo)(self._job.other_cluster_uri)
         bucket_class = gridfs.AsyncGridFSBucket if self._is_async else gridfs.GridFSBucket
         return Shop(
