@@ -32,7 +32,7 @@ def customer(service):
 def keep_only_as_stored_by_0_2(service, key):
     records = service.plain_db.saferetry_records
     records.delete_many({"_id.key": {"$ne": key}})
-    assert records.update_many({}, {"$unset": {"arguments_v2": 1}}).matched_count == 1
+    assert records.update_many({}, {"$unset": {"arguments_v2": 1, "is_copy": 1}}).matched_count == 1
 
 
 async def test_each_object_has_its_own_key(service, customer):
@@ -110,3 +110,17 @@ async def test_object_cannot_be_listed_in_same(service):
 
     with pytest.raises(ConfigurationError, match="cannot be compared"):
         await done(Customer().bill("k"))
+
+
+@pytest.mark.parametrize("amount", [5, 6])
+async def test_copy_for_0_2_does_not_take_another_objects_key(service, amount):
+    class Shop:
+        @service.once(lambda self: getattr(self, "tenant", "default"))
+        async def bill(self, amount):
+            return service.runs
+
+    north = Shop()
+    north.tenant = "north"
+    for _ in range(2):
+        assert await done(north.bill(5)) == 1
+        assert await done(Shop().bill(amount)) == 2

@@ -14,7 +14,7 @@ from pymongo.errors import DuplicateKeyError
 from saferetry._driver.types import AnySession, Document, in_session
 from saferetry._idempotency.model import AlreadyCompletedError
 from saferetry._idempotency.store import COLLECTION, RecordStore
-from saferetry._identity.call import DETAILS_FIELD, CallIdentity
+from saferetry._identity.call import COPY_FIELD, DETAILS_FIELD, CallIdentity
 from saferetry._steps import Steps
 from saferetry.errors import KeyReusedError
 
@@ -31,14 +31,16 @@ class FormerKeyStore(RecordStore):
             KeyReusedError: the record is of different work, or may be another object's.
         """
         record = yield from super().find(identity, session, **options)
-        if record is not None or not identity.former_key:
+        if record is not None and COPY_FIELD in record and identity.former_key:
+            return None
+        if record is not None or identity.former_key in ("", identity.key):
             return record
         former = dataclasses.replace(identity, key=identity.former_key)
         try:
             record = yield from super().find(former, session, **options)
         except KeyReusedError:
             return None  # other work, so this call is still to be done
-        if record is None or DETAILS_FIELD in record:  # the latter is a copy made by `save`
+        if record is None or DETAILS_FIELD in record:  # 0.2 does not write that field
             return None
         if identity.is_class_method:  # the handler's name identifies the class
             return record
@@ -55,10 +57,14 @@ class FormerKeyStore(RecordStore):
         Raises:
             AlreadyCompletedError: the record exists.
         """
-        if identity.former_key and (yield from self.find(identity, session)):
+        has_other_key = identity.former_key not in ("", identity.key)
+        if identity.former_key:  # one object's key may be the former key of the others
+            copy = {"_id": identity.record_id, COPY_FIELD: True}
+            yield lambda: self._collection.delete_one(copy, **in_session(session))
+        if has_other_key and (yield from self.find(identity, session)):
             raise AlreadyCompletedError
         yield from super().save(identity, result, session)
-        if identity.former_key:
+        if has_other_key:
             yield from self._copy_to_former_key(identity, session)
 
     def _copy_to_former_key(self, identity: CallIdentity, session: AnySession) -> Steps[None]:
@@ -67,7 +73,8 @@ class FormerKeyStore(RecordStore):
         if (yield lambda: records.find_one(former, **in_session(session))):
             return
         record = yield lambda: records.find_one({"_id": identity.record_id}, **in_session(session))
+        copy = {**record, **former, COPY_FIELD: True}
         try:
-            yield lambda: records.insert_one({**record, **former}, **in_session(session))
+            yield lambda: records.insert_one(copy, **in_session(session))
         except DuplicateKeyError:
             raise AlreadyCompletedError from None

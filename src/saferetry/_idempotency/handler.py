@@ -151,7 +151,7 @@ class Handler:
             databases=self._fingerprint_rule.databases_of(instance),
             is_message=any(map(holds_messages, arguments.values())),
             details=self._fingerprint_rule.details_of(arguments),
-            former_key=self.key_rule.former_key_of(key, arguments, instance),
+            former_key=self.key_rule.former_key_of(arguments, instance),
             is_class_method=isinstance(instance, type),
         )
 

@@ -12,6 +12,7 @@ from saferetry._serialization import as_stored
 from saferetry.errors import KeyReusedError
 
 DETAILS_FIELD = "arguments_v2"
+COPY_FIELD = "is_copy"  # marks a record that exists only for release 0.2 to find
 
 
 @dataclass(slots=True)
@@ -27,7 +28,7 @@ class CallIdentity:
         databases: for a method, the databases that its object refers to.
         is_message: whether an argument is a Kafka message or a list of them, whatever the key.
         details: what the fingerprint leaves out.
-        former_key: the key that release 0.2 derives for this call; empty if it is the same.
+        former_key: the key that release 0.2 derives if the key function takes a method's object.
         is_class_method: whether the call is made on a class.
         attempt_id: identifies the latest attempt, if that can have modified the caller's objects.
         digest: a short hash of app, handler and key, which is safe to log.
@@ -75,6 +76,8 @@ class CallIdentity:
         Raises:
             KeyReusedError: the record is of different work.
         """
+        if COPY_FIELD in record and self.former_key:
+            return
         # The client's type decoders have been applied to the record, so apply them here too.
         expected = as_stored(self.record_fields, self.handler, client)
         stored_function = record.get("function")

@@ -77,15 +77,14 @@ class KeyRule:
             self._refuse_addresses(key, arguments, instance)
         return key
 
-    def former_key_of(self, key: str, arguments: Mapping[str, Any], instance: object) -> str:
-        """Return the key that 0.2 derives without a method's object; empty unless it differs."""
+    def former_key_of(self, arguments: Mapping[str, Any], instance: object) -> str:
+        """Return the key that 0.2 derives if the key function takes the object, or else ""."""
         if not self._takes(instance):
             return ""
         try:
-            former_key = self.key_of(arguments)
+            return self.key_of(arguments)
         except Exception:  # noqa: BLE001 - then 0.2 cannot have completed the call
             return ""
-        return "" if former_key == key else former_key
 
     def _takes(self, instance: object) -> bool:
         return instance is not None and self._first_parameter in self._inputs
