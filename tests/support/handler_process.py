@@ -1,6 +1,8 @@
 """Run an idempotent handler in a child process, so that it can be killed or raced."""
 
 import multiprocessing
+import os
+import signal
 import time
 from typing import Any
 
@@ -35,6 +37,25 @@ def call_in_child_process(uri: str, app_name: str, key: str, barrier: Any, resul
     runs = 0
     result = handle(key)
     results.put((runs, result))
+
+
+def abandon_transaction(processes, uri, document, **options):
+    """Let a handler in a child process insert a document into `c` and die before the commit."""
+    process = processes.Process(target=_insert_and_die, args=(uri, document, options))
+    process.start()
+    process.join()
+    assert process.exitcode == -signal.SIGKILL
+
+
+def _insert_and_die(uri, document, options):
+    client = saferetry.MongoClient(uri, **options)
+
+    @saferetry.App("dying", client).once(key="key")
+    def handle(key):
+        client.get_default_database().c.insert_one(document)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    handle("k")
 
 
 @pytest.fixture(scope="module")

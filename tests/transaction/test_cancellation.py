@@ -9,7 +9,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.support import wait_until_idle
+from tests.support import Fault, wait_until_idle
 from tests.support.driving import done
 from tests.support.handlers import fails_early
 from tests.support.service import async_only
@@ -119,7 +119,8 @@ async def test_late_kill_of_a_cancelled_transaction_spares_the_next_write(servic
 
     await service.insert("k")
     call = asyncio.ensure_future(handle("l"))
-    service.proxy.arm(command="killSessions", mode="delay", delay=0.3)
+    faults = {"abortTransaction": Fault("cut"), "killSessions": Fault("delay", delay=0.3)}
+    service.proxy.follow(lambda command, _frame: faults.pop(command, None))
     with pytest.raises(asyncio.CancelledError):
         await call
     await done(service.db.c.update_one(SLOW_FILTER, {"$inc": {"n": 1}}))

@@ -8,8 +8,7 @@ read preference, so that each write fails with InvalidOptions if the URI has `w=
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from contextvars import ContextVar, copy_context
 from typing import Any, Protocol
 
@@ -117,16 +116,6 @@ def transaction_of(session: AnySession | None) -> StatementExecutor | None:
     return getattr(session, "handler_transaction", None)
 
 
-@contextmanager
-def outside_transaction() -> Iterator[None]:
-    """Keep the operations in this block out of the current handler's transaction."""
-    token = current_transaction.set(None)
-    try:
-        yield
-    finally:
-        current_transaction.reset(token)
-
-
 def run_outside_transaction(steps: Steps[Any], client: AnyClient) -> Any:
     """Run steps with no current transaction; the async client returns an awaitable."""
     if is_async(client):
@@ -138,5 +127,8 @@ def run_outside_transaction(steps: Steps[Any], client: AnyClient) -> Any:
 
 
 async def _run_outside_async(steps: Steps[Any]) -> Any:
-    with outside_transaction():
+    token = current_transaction.set(None)
+    try:
         return await run_async(steps)
+    finally:
+        current_transaction.reset(token)

@@ -1,4 +1,4 @@
-"""Sessions that show each command and reply to an observer, and control of their server state."""
+"""Sessions that show each command and reply to an observer."""
 
 from __future__ import annotations
 
@@ -99,9 +99,3 @@ def mark_dirty(session: AnySession) -> None:
     """
     if not session.has_ended:
         session._server_session.mark_dirty()
-
-
-def restart_transaction(session: AnySession) -> None:
-    """Make the session's next statement start a new transaction with a higher `txnNumber`."""
-    session._start_retryable_write()
-    session._transaction.set_starting()

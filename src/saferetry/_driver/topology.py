@@ -2,27 +2,34 @@
 
 from __future__ import annotations
 
-import socket
 from typing import Any
 
-from bson import ObjectId
 from pymongo.server_description import ServerDescription
 
-from saferetry._driver.types import AnyClient
+from saferetry._driver.types import Address, AnyClient
 
 
-def same_cluster(client: AnyClient, other: AnyClient) -> bool:
-    """Return whether two clients share a server: by process id if connected, else by address."""
-    processes = _process_ids(client)
-    other_processes = _process_ids(other)
-    if processes and other_processes:
-        return bool(processes & other_processes)
-    return bool(_addresses(client) & _addresses(other))
+def servers_of(client: AnyClient) -> list[ServerDescription]:
+    """Return the servers that a client knows of."""
+    return list(client.topology_description.server_descriptions().values())
+
+
+def mongos_addresses(client: AnyClient) -> list[Address]:
+    """Return the addresses of the mongos that a client can reach at present."""
+    return [server.address for server in servers_of(client) if server.server_type_name == "Mongos"]
+
+
+def may_be_sharded(client: AnyClient) -> bool:
+    """Return False only if the client is known to use a replica set or a standalone server."""
+    if client.topology_description.topology_type_name.startswith("ReplicaSet"):
+        return False
+    types = {server.server_type_name for server in servers_of(client)}
+    return bool(types) and types <= {"Mongos", "LoadBalancer", "Unknown"}
 
 
 def is_standalone(client: AnyClient) -> bool:
     """Return whether a client is connected to a standalone server."""
-    return any(server.server_type_name == "Standalone" for server in _servers(client))
+    return any(server.server_type_name == "Standalone" for server in servers_of(client))
 
 
 def namespace_of(value: Any) -> str | None:
@@ -40,24 +47,3 @@ def namespace_of(value: Any) -> str | None:
             case "MongoClient":
                 return ""
     return None
-
-
-def _servers(client: AnyClient) -> list[ServerDescription]:
-    return list(client.topology_description.server_descriptions().values())
-
-
-def _process_ids(client: AnyClient) -> set[ObjectId]:
-    versions = (server.topology_version for server in _servers(client))
-    return {version["processId"] for version in versions if version}
-
-
-def _addresses(client: AnyClient) -> set[tuple[str | int, int | None]]:
-    addresses: set[tuple[str | int, int | None]] = set()
-    for host, port in client.topology_description.server_descriptions():
-        try:
-            resolved = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        except OSError:
-            addresses.add((host, port))
-        else:
-            addresses.update((address[0], port) for *_, address in resolved)
-    return addresses

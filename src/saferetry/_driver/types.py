@@ -15,6 +15,7 @@ AnyClient: TypeAlias = pymongo.MongoClient[Any] | pymongo.AsyncMongoClient[Any]
 AnyCollection: TypeAlias = Collection[Any] | AsyncCollection[Any]
 AnySession: TypeAlias = ClientSession | AsyncClientSession
 
+Address: TypeAlias = tuple[str, int | None]
 Command: TypeAlias = MutableMapping[str, Any]
 Document: TypeAlias = Mapping[str, Any]
 

@@ -61,7 +61,8 @@ class Attempt:
         digest = self._work.identity.digest
         if isinstance(self._client, TransactionProvider):
             return self._client._new_transaction(digest, budget)
-        return ServerTransaction(self._client, digest, budget, self._is_completed_elsewhere)
+        app = self._work.identity.app
+        return ServerTransaction(self._client, app, digest, budget, self._is_completed_elsewhere)
 
     def run(self) -> Steps[Outcome]:
         """Run the work and end its transaction."""
@@ -127,6 +128,8 @@ class Attempt:
         try:
             yield from transaction.commit()
         except PyMongoError as exc:
+            if transaction.has_ended:
+                raise  # committed, but the client's stronger write concern was not confirmed
             is_rejected = (
                 type(exc) is OperationFailure
                 and transaction.is_permanent(exc)

@@ -183,7 +183,8 @@ class RetryLoop(CommandObserver):
                 yield self._attempt.select_server
                 if isinstance(exc, NetworkTimeout) and not self._operation.is_read:
                     # An abandoned transaction may hold the lock that this write needs.
-                    yield from reap_abandoned(self._operation.client)
+                    blocked_seconds = time.monotonic() - self._started
+                    yield from reap_abandoned(self._operation.client, blocked_seconds)
         except PyMongoError:  # no server, or the client was closed
             return False
         return True

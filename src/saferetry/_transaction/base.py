@@ -78,6 +78,11 @@ class Transaction(AmbientTransaction, ABC):
         """Return whether the latest command would get this error again."""
 
     @property
+    def sent_write(self) -> bool:
+        """Whether a write may have been sent, whatever its reply said. It must be committed."""
+        return self.has_statements
+
+    @property
     def has_ended(self) -> bool:
         """Whether the transaction is committed or aborted."""
         return self.lifecycle.has_ended

@@ -21,12 +21,14 @@ class RetryBudget:
         seconds: how long the call may continue without progress.
         is_cancelled: whether `cancel` was called.
         timeouts: how many statements have timed out.
+        longest_transaction: the longest time for which an attempt has kept a transaction open.
     """
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
         self.is_cancelled = False
         self.timeouts = 0
+        self.longest_transaction = 0.0
         longest = _MAX_EXTENSION * seconds
         if (remaining := remaining_timeout()) is not None:
             longest = min(longest, remaining)

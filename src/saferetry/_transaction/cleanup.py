@@ -1,54 +1,125 @@
-"""Ends an uncommitted transaction on the server, so that its locks are released at once."""
+"""Ends a session's uncommitted transactions on the server, so that their locks are released."""
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
-from functools import partial
 from itertools import count
 
 from pymongo.errors import PyMongoError
 
-from saferetry._driver.session import mark_dirty, restart_transaction
+from saferetry._driver.admin import admin_command, command_in_session
+from saferetry._driver.connection import Connection
+from saferetry._driver.session import mark_dirty
 from saferetry._driver.timeouts import independent_timeout, remaining_timeout
+from saferetry._driver.transaction import drop_pinned_connection, is_abortable, restart_transaction
 from saferetry._driver.types import AnySession
-from saferetry._error_codes import is_transient
+from saferetry._error_codes import Code, code_of, is_transient
+from saferetry._retry import reaper
 from saferetry._steps import Sleep, Steps, backoff
 
-_CLEANUP_TIMEOUT = 5.0  # seconds
+_RESTART_TIMEOUT = 2.0  # seconds
+_RELEASE_TIMEOUT = 5.0  # seconds
+_ABORT = {"abortTransaction": 1, "writeConcern": {"w": 1}}  # an abort need not be durable
 
 
-def kill_session(session: AnySession) -> Steps[None]:
-    """Abort the session's transaction. Unlike `abortTransaction`, this stops a running command."""
-    yield partial(session.client.admin.command, "killSessions", [session.session_id])
+class SessionCleanup:
+    """Tracks what a session may have left open on the server, and ends it."""
 
+    def __init__(self, session: AnySession) -> None:
+        self._session = session
+        self._opened_at: float | None = None  # when the current transaction sent its first command
+        self._connection: Connection | None = None
+        self._is_awaiting_reply = False
+        self._may_have_older_transaction = False
 
-def release_session(session: AnySession, *, was_used: bool, may_be_reaped: bool) -> Steps[None]:
-    """Abort the session's transaction and end the session, deferring any cancellation or signal.
+    @property
+    def seconds_open(self) -> float:
+        """The age of the current transaction on the server, which bounds its idle time."""
+        return 0.0 if self._opened_at is None else time.monotonic() - self._opened_at
 
-    Args:
-        session: the transaction's session.
-        was_used: whether a statement may have reached the server.
-        may_be_reaped: whether another client may be about to kill the session.
-    """
-    interruption: BaseException | None = None
-    # Driver errors are ignored: the client may have been closed.
-    with independent_timeout(_CLEANUP_TIMEOUT, at_least=0.5), suppress(PyMongoError):
-        for failures in count():
-            try:
-                if failures or may_be_reaped:
-                    mark_dirty(session)
-                    yield Sleep(backoff(failures, maximum=0.1))
-                if was_used and (remaining_timeout() or 0) > 0:
-                    yield from kill_session(session)
-                    restart_transaction(session)  # leaves the driver nothing to abort
-                break
-            except GeneratorExit:
-                raise
-            except PyMongoError as exc:
-                if not is_transient(exc):
-                    break  # without `killSessions`, the driver's abort in `end_session` remains
-            except BaseException as exc:  # noqa: BLE001 - raised below
-                interruption = exc
-        yield session.end_session
-    if interruption:
-        raise interruption
+    def on_command(self, connection: Connection) -> None:
+        """Note that a command is about to be sent."""
+        self._retire_if_reapable()
+        if self._opened_at is None:
+            self._opened_at = time.monotonic()
+        self._connection = connection
+        self._is_awaiting_reply = True
+
+    def on_reply(self) -> None:
+        """Note that the server has answered."""
+        self._is_awaiting_reply = False
+
+    def restart(self, *, abort_first: bool) -> Steps[None]:
+        """Make the next statement start a new transaction.
+
+        Args:
+            abort_first: try to end the current one now. Otherwise the new one supersedes it, but
+                only on the servers that it reaches.
+        """
+        self._retire_if_reapable()
+        if abort_first:
+            with suppress(PyMongoError), independent_timeout(_RESTART_TIMEOUT, at_least=0.5):
+                yield from self._end_on_server()
+        if self._opened_at is not None:
+            self._may_have_older_transaction = True
+            self._opened_at = None
+        yield from restart_transaction(self._session)
+
+    def release(self) -> Steps[None]:
+        """End the transaction and the session, deferring any cancellation or signal."""
+        self._retire_if_reapable()
+        interruption: BaseException | None = None
+        # Driver errors are ignored: the client may have been closed.
+        with independent_timeout(_RELEASE_TIMEOUT, at_least=0.5), suppress(PyMongoError):
+            for failures in count():
+                try:
+                    if failures:
+                        yield Sleep(backoff(failures, maximum=0.1))
+                    if (remaining_timeout() or 0) > 0:
+                        yield from self._end_on_server()
+                        yield from restart_transaction(self._session)  # nothing is left to abort
+                    break
+                except GeneratorExit:
+                    raise
+                except PyMongoError as exc:
+                    if not is_transient(exc):
+                        break  # the driver's abort in `end_session` remains
+                except BaseException as exc:  # noqa: BLE001 - raised below
+                    interruption = exc
+            yield self._session.end_session
+        if interruption:
+            raise interruption
+
+    def _end_on_server(self) -> Steps[None]:
+        if self._opened_at is None and not self._may_have_older_transaction:
+            return
+        if not (yield from self._abort()):
+            yield from self._kill()
+        self._opened_at = None
+        self._may_have_older_transaction = False
+
+    def _abort(self) -> Steps[bool]:
+        """Try `abortTransaction`, and return whether nothing can be open any more."""
+        # It would queue behind a command that is still running.
+        if self._is_awaiting_reply or not is_abortable(self._session):
+            return False
+        try:
+            yield from command_in_session(self._session, _ABORT)
+        except PyMongoError as exc:
+            return code_of(exc) == Code.NO_SUCH_TRANSACTION and not self._may_have_older_transaction
+        return True
+
+    def _kill(self) -> Steps[None]:
+        """Stop whatever the session is doing, on all shards and through any mongos."""
+        session = self._session
+        yield from drop_pinned_connection(session)
+        try:
+            yield from admin_command(session.client, {"killSessions": [session.session_id]})
+        except BaseException:
+            mark_dirty(session)  # the command may still arrive
+            raise
+
+    def _retire_if_reapable(self) -> None:
+        if reaper.may_be_reaped(self.seconds_open, self._connection):
+            mark_dirty(self._session)

@@ -1,4 +1,4 @@
-"""Sends a transaction's statements and its commit, with retries.
+"""Sends a transaction's statements, with retries.
 
 The server aborts a transaction at every error, even one that the handler expects, such as a
 duplicate key. The next statement then starts a new transaction and replays the earlier ones. The
@@ -7,6 +7,7 @@ handler continues as it would without a transaction, and runs again only if a re
 
 from __future__ import annotations
 
+import logging
 import time
 from itertools import count
 from typing import Any
@@ -15,27 +16,41 @@ from pymongo.errors import BulkWriteError, NetworkTimeout, OperationFailure, PyM
 
 from saferetry._driver.connection import Connection
 from saferetry._driver.operation import CODEC_ERRORS, TRANSACTION_ENDS, Operation
-from saferetry._driver.session import CommandObserver, mark_dirty, observe, restart_transaction
+from saferetry._driver.session import CommandObserver, observe
 from saferetry._driver.timeouts import remaining_timeout
+from saferetry._driver.topology import may_be_sharded
 from saferetry._driver.types import AnySession, Command, Document
 from saferetry._error_codes import (
+    OVERLOADED_LABEL,
     TRANSACTION_LIMITS,
-    UNKNOWN_COMMIT_LABEL,
     Code,
     code_of,
+    has_label,
+    is_infrastructure,
+    is_overloaded,
     is_transient,
 )
 from saferetry._retry import reaper
 from saferetry._retry.max_time import MAX_TIME_RATIO, has_single_reply
+from saferetry._retry.transaction_tag import TransactionTag
 from saferetry._steps import Sleep, Steps, backoff
 from saferetry._transaction.base import HANDLER_HAS_ENDED
 from saferetry._transaction.budget import RetryBudget
+from saferetry._transaction.cleanup import SessionCleanup
 from saferetry._transaction.replay import StatementLog
 from saferetry._transaction.state import Lifecycle
 from saferetry.errors import RefusedInRecordError
 
 _REAP_AFTER = 1.0  # seconds for which a statement is blocked before it runs the reaper
-_WRITE_COMMANDS = ("insert", "update", "delete", "findAndModify")
+_WRITE_COMMANDS = ("insert", "update", "delete", "findAndModify", "bulkWrite")
+_ABORTED_EVERYWHERE = (Code.WRITE_CONFLICT, Code.NO_SUCH_TRANSACTION)
+
+_log = logging.getLogger("saferetry")
+
+
+def is_backpressure(exc: BaseException) -> bool:
+    """Return whether the server shed a command that the driver has already retried as asked."""
+    return has_label(exc, OVERLOADED_LABEL) and code_of(exc) is not None
 
 
 class StatementSender(CommandObserver):
@@ -48,6 +63,7 @@ class StatementSender(CommandObserver):
     def __init__(
         self,
         session: AnySession,
+        app: str,
         digest: str,
         log: StatementLog,
         lifecycle: Lifecycle,
@@ -56,21 +72,15 @@ class StatementSender(CommandObserver):
         self.last_error: BaseException | None = None
         self._session = session
         self._comment = digest
-        self._tag = reaper.transaction_tag(digest)
+        self._tag = TransactionTag.for_call(app, digest)
         self._log = log
         self._lifecycle = lifecycle
         self._budget = budget
         self._socket_timeout = session.client.options.pool_options.socket_timeout
         self._max_time_ms = int(MAX_TIME_RATIO * (self._socket_timeout or 0) * 1000)
         self._has_users_max_time = False
-        self._last_sent = time.monotonic()
-        self._last_connection: Connection | None = None
+        self._cleanup = SessionCleanup(session)
         observe(session, self)
-
-    @property
-    def may_be_reaped(self) -> bool:
-        """Whether another client may be about to kill this session."""
-        return reaper.may_be_reaped(self._last_sent, self._last_connection)
 
     def send(self, operation: Operation) -> Steps[Any]:
         """Send a statement and return its result, retrying transient errors within the budget."""
@@ -79,7 +89,7 @@ class StatementSender(CommandObserver):
         for attempt in count(1):
             try:
                 with self._budget.statement_timeout(self._socket_timeout):
-                    yield from self._replay_if_needed()
+                    yield from self.replay_if_needed()
                     result = yield from self._log.send(operation)
             except CODEC_ERRORS as exc:
                 if self._log.was_sent(operation, exc):
@@ -90,34 +100,48 @@ class StatementSender(CommandObserver):
                 self.schedule_replay(exc)
                 if not self._should_resend(operation, exc):
                     raise
-                if isinstance(exc, BulkWriteError) and not is_transient(exc):
-                    continue  # at once, without the rejected member
+                # A bulk write is resent at once without its rejected member.
+                if is_transient(exc, has_authenticated=True):
+                    yield from self.back_off(exc, attempt, started)
             else:
                 self._log.append(operation)
                 return result
-            if time.monotonic() - started > _REAP_AFTER:
-                yield from reaper.reap_abandoned(self._session.client, self._tag)
-            yield Sleep(backoff(attempt))
 
-    def commit(self) -> Steps[None]:
-        """Commit, resending the commit or replaying the transaction as the error demands."""
-        for attempt in count(1):
-            try:
-                yield from self._replay_if_needed()
-                yield self._session.commit_transaction
-            except PyMongoError as exc:
-                if not is_transient(exc):
-                    raise
-                if not exc.has_error_label(UNKNOWN_COMMIT_LABEL):
-                    # If it did commit after all, the replay collides with its own record.
-                    self.schedule_replay(exc)
-                    if not self._log.can_replay:
-                        raise
-                if not self._budget.remaining:
-                    raise
-            else:
-                return
-            yield Sleep(backoff(attempt))
+    def back_off(self, exc: BaseException, attempt: int, started: float) -> Steps[None]:
+        """Wait before a replay, and run the reaper if the first attempt was long ago.
+
+        Args:
+            exc: the transient error.
+            attempt: the number of the attempt that failed.
+            started: the monotonic time of the first attempt.
+        """
+        yield from self._restart()  # frees a pinned connection, which the reaper may need
+        if is_overloaded(exc):
+            yield Sleep(backoff(attempt, initial=0.1, maximum=1.0))
+            return
+        blocked_seconds = time.monotonic() - started
+        if blocked_seconds > _REAP_AFTER:
+            yield from reaper.reap_abandoned(self._session.client, blocked_seconds, self._tag)
+        yield Sleep(backoff(attempt))
+
+    def suspend(self) -> Steps[None]:
+        """Give up the transaction's locks and connection until the next statement replays it."""
+        self._log.needs_replay = True
+        yield from self._cleanup.restart(abort_first=True)
+
+    def release(self) -> Steps[None]:
+        """Abort the transaction and end its session."""
+        yield from self._cleanup.release()
+
+    def doom_for_infrastructure(self, exc: BaseException) -> None:
+        """Rule out the commit after an error that is neither transient nor the handler's fault."""
+        _log.warning(
+            "call %s cannot commit after an infrastructure error: %s %s",
+            self._comment,
+            type(exc).__name__,
+            code_of(exc),
+        )
+        self._lifecycle.doom(exc, retry=False)
 
     def schedule_replay(self, error: BaseException) -> None:
         """Make the next statement or the commit restart the transaction."""
@@ -133,15 +157,16 @@ class StatementSender(CommandObserver):
 
     def on_command(self, command: Command, connection: Connection, *, is_retryable: bool) -> None:  # noqa: ARG002
         """Tag a command with the call's digest, log it, and inject `maxTimeMS`."""
-        if self.may_be_reaped:
-            mark_dirty(self._session)
-        self._last_sent = time.monotonic()
-        self._last_connection = connection
+        budget = self._budget
+        budget.longest_transaction = max(budget.longest_transaction, self._cleanup.seconds_open)
+        self._cleanup.on_command(connection)
         name = next(iter(command))
         if name in TRANSACTION_ENDS:
             return
         if "startTransaction" in command:
-            command["readConcern"]["afterClusterTime"] = self._tag
+            # A handler that was reaped for being slow gets enough time in its next transaction.
+            self._tag.allowance = int(2 * budget.longest_transaction)
+            command["readConcern"]["afterClusterTime"] = self._tag.encode()
         command.setdefault("comment", self._comment)
         if self._max_time_ms and command.get("maxTimeMS") == self._max_time_ms:
             del command["maxTimeMS"]  # ours: the driver reuses the command document of an insert
@@ -153,15 +178,18 @@ class StatementSender(CommandObserver):
 
     def on_reply(self, reply: Document) -> None:
         """Log a reply."""
+        self._cleanup.on_reply()
         self._log.on_reply(reply)
 
-    def _replay_if_needed(self) -> Steps[None]:
+    def replay_if_needed(self) -> Steps[None]:
         """Make sure that the server's transaction contains all statements so far."""
         while not self._lifecycle.has_ended:
             if not self._log.needs_replay:
                 return
+            yield from self._restart()
+            if self._lifecycle.has_ended:  # aborted by another thread or task meanwhile
+                break
             self._log.needs_replay = False
-            restart_transaction(self._session)
             if not (yield from self._log.replay()):
                 self._budget.extend()  # whoever changed the data is making progress
                 error = self.last_error or OperationFailure(
@@ -172,6 +200,12 @@ class StatementSender(CommandObserver):
                 self._log.clear()
         raise RefusedInRecordError(HANDLER_HAS_ENDED)
 
+    def _restart(self) -> Steps[None]:
+        """Leave the current transaction, aborting it if a replay might not supersede it."""
+        may_outlive_replay = self._log.is_empty or may_be_sharded(self._session.client)
+        is_aborted = code_of(self.last_error) in _ABORTED_EVERYWHERE
+        yield from self._cleanup.restart(abort_first=may_outlive_replay and not is_aborted)
+
     def _should_resend(self, operation: Operation, exc: BaseException) -> bool:
         """Decide what follows a statement's error; doom the transaction if it cannot continue."""
         code = code_of(exc)
@@ -181,7 +215,11 @@ class StatementSender(CommandObserver):
         hit_users_timeout = (hit_max_time and self._has_users_max_time) or (
             isinstance(exc, PyMongoError) and exc.timeout and remaining_timeout() is not None
         )
-        if hit_users_timeout or self.is_permanent(exc):
+        is_final = self.is_permanent(exc) or is_backpressure(exc)
+        if is_final and not hit_users_timeout and is_infrastructure(exc):
+            self.doom_for_infrastructure(exc)
+            return False
+        if is_final or hit_users_timeout:
             if not self._log.can_replay or code in TRANSACTION_LIMITS:
                 self._lifecycle.doom(exc, retry=False)
             elif isinstance(exc, BulkWriteError) and operation.bulk is not None:

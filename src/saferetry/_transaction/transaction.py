@@ -8,19 +8,18 @@ from collections.abc import Callable
 from typing import Any
 
 from pymongo.errors import PyMongoError
-from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
-from pymongo.write_concern import WriteConcern
 
 from saferetry._driver.binding import StatementExecutor, current_transaction
+from saferetry._driver.cluster_identity import same_cluster
 from saferetry._driver.operation import TRANSACTION_ENDS, Operation
-from saferetry._driver.topology import same_cluster
 from saferetry._driver.types import AnyClient, AnySession
-from saferetry._error_codes import is_transient
+from saferetry._error_codes import is_infrastructure, is_transient
 from saferetry._steps import Sleep, Steps
 from saferetry._transaction.base import HANDLER_HAS_ENDED, Transaction, active_scopes
 from saferetry._transaction.budget import RetryBudget
-from saferetry._transaction.cleanup import kill_session, release_session
+from saferetry._transaction.commit import Committer
+from saferetry._transaction.concerns import commit_concern_for, read_concern_for
 from saferetry._transaction.replay import StatementLog
 from saferetry._transaction.sender import StatementSender
 from saferetry._transaction.state import State, Trigger
@@ -38,6 +37,7 @@ class ServerTransaction(Transaction, StatementExecutor):
 
     Args:
         client: the app's client.
+        app: the app's name.
         digest: identifies the idempotent call.
         budget: how long statements and the commit may be retried.
         is_completed_elsewhere: looks up whether a concurrent call has done the same work.
@@ -46,6 +46,7 @@ class ServerTransaction(Transaction, StatementExecutor):
     def __init__(
         self,
         client: AnyClient,
+        app: str,
         digest: str,
         budget: RetryBudget,
         is_completed_elsewhere: Callable[[], Steps[bool]],
@@ -54,17 +55,21 @@ class ServerTransaction(Transaction, StatementExecutor):
         self._client = client
         self._is_completed_elsewhere = is_completed_elsewhere
         self._log = StatementLog(client)
-        self._sender = StatementSender(self.session, digest, self._log, self.lifecycle, budget)
+        self._sender = StatementSender(self.session, app, digest, self._log, self.lifecycle, budget)
         self._lock = TicketLock()
         self._rolled_back: set[object] = set()  # savepoints
         self._process_id = os.getpid()
         self._enclosing = current_transaction.get()  # of a handler on another cluster
 
+    @property
+    def sent_write(self) -> bool:
+        """Whether a write was sent, whatever its reply said."""
+        return self._log.sent_write
+
     def start(self) -> Steps[None]:
         """Begin the transaction in the driver; the first statement starts it on the server."""
-        # "snapshot" could miss a write that was acknowledged with w=1 just before the call.
-        read_concern = ReadConcern("local")
-        write_concern = WriteConcern("majority", wtimeout=int(self.budget.remaining * 1000) + 1)
+        read_concern = read_concern_for(self._client)
+        write_concern = commit_concern_for(self._client, self.budget.seconds)
         yield lambda: self.session.start_transaction(
             read_concern, write_concern, ReadPreference.PRIMARY
         )
@@ -83,8 +88,14 @@ class ServerTransaction(Transaction, StatementExecutor):
     def commit(self) -> Steps[None]:
         """Commit, retrying within the budget. After an error the outcome may be unknown."""
         self.lifecycle.begin_commit()
-        yield from self._sender.commit()
+        committer = Committer(self.session, self._sender, self._log, self.budget)
+        yield from committer.commit()
         self.lifecycle.apply(Trigger.FINISH)
+        try:
+            yield from committer.wait_for_clients_write_concern()
+        except PyMongoError:
+            yield self.session.end_session
+            raise
         yield self.session.end_session
 
     def abort(self, *, succeeded: bool = False) -> Steps[None]:
@@ -92,9 +103,7 @@ class ServerTransaction(Transaction, StatementExecutor):
         if self.has_ended:
             return
         self.lifecycle.end_without_commit(succeeded=succeeded)
-        yield from release_session(
-            self.session, was_used=self.has_statements, may_be_reaped=self._sender.may_be_reaped
-        )
+        yield from self._sender.release()
 
     def roll_back_to(self, savepoint: object, error: BaseException) -> None:
         """Undo a savepoint's writes by replaying the transaction without them."""
@@ -163,15 +172,17 @@ class ServerTransaction(Transaction, StatementExecutor):
 
     def _execute_outside(self, operation: Operation) -> Steps[Any]:
         """Run an index operation outside the transaction."""
-        if operation.name == "createIndexes" and not self._log.is_empty:
-            # The index build would wait for this transaction's locks.
-            self._log.needs_replay = True
-            yield from kill_session(self.session)
+        # An index build would wait for this transaction's locks. Behind a load balancer, any
+        # operation could wait for the connection that the transaction has pinned.
+        if operation.name == "createIndexes" or self._client.options.load_balanced:
+            yield from self._sender.suspend()
         try:
             return (yield operation.send_without_session)
         except PyMongoError as exc:
             if is_transient(exc):
                 self.lifecycle.doom(exc, retry=True)
+            elif is_infrastructure(exc):
+                self._sender.doom_for_infrastructure(exc)
             raise
 
     def _execute_after_commit(self, operation: Operation) -> Steps[Any]:
@@ -183,6 +194,8 @@ class ServerTransaction(Transaction, StatementExecutor):
         return (yield from operation.send_with_implicit_session())
 
     def _stop_if_completed_elsewhere(self) -> Steps[None]:
+        if self._client.options.load_balanced:
+            return  # the lookup would need a second connection while one is pinned
         if (yield from self._is_completed_elsewhere()):
             self.lifecycle.doom(None, retry=True)
             self.lifecycle.interrupt_if_doomed()

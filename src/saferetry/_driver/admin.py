@@ -1,0 +1,69 @@
+"""saferetry's own administrative commands."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from pymongo.read_preferences import ReadPreference
+
+from saferetry._driver.connection import Connection
+from saferetry._driver.hooks import ClientHooks
+from saferetry._driver.session import CommandObserver, observe
+from saferetry._driver.types import Address, AnyClient, AnySession, Command, Document
+from saferetry._steps import Steps
+
+
+class _WithoutStrictApi(CommandObserver):
+    """Exempts commands from the application's strict Stable API, which lacks the ones we need."""
+
+    def on_command(self, command: Command, connection: Connection, *, is_retryable: bool) -> None:  # noqa: ARG002
+        command.pop("apiStrict", None)
+
+    def on_reply(self, reply: Document) -> None:
+        pass
+
+
+def admin_command(
+    client: AnyClient, command: Document, address: Address | None = None
+) -> Steps[Document]:
+    """Run a command once on `admin`, outside any transaction.
+
+    Args:
+        client: a saferetry client.
+        command: the command.
+        address: the server; by default the primary or any mongos.
+    """
+    session = client.start_session(causal_consistency=False)
+    observe(session, _WithoutStrictApi())
+    try:
+        return (yield from command_in_session(session, command, address))
+    finally:
+        # `end_session` would be a step, which a generator that is being closed cannot take.
+        client._return_server_session(session._server_session)
+
+
+def command_in_session(
+    session: AnySession, command: Document, address: Address | None = None
+) -> Steps[Document]:
+    """Run a command once on `admin`, bypassing saferetry's dispatch.
+
+    It uses the default codec, with which session ids survive a round trip whatever the client's
+    UUID representation.
+    """
+    client: Any = session.client
+
+    def send(_session: AnySession, _server: object, conn: Any, _preference: object) -> Any:
+        return conn.command("admin", dict(command), session=session, client=client)
+
+    reply: Document = yield partial(
+        super(ClientHooks, client)._retry_internal,
+        send,
+        session,
+        bulk=None,
+        operation=next(iter(command)),
+        is_read=True,
+        read_pref=ReadPreference.PRIMARY,
+        address=address,
+    )
+    return reply

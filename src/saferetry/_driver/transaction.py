@@ -1,0 +1,52 @@
+"""Control of the driver's transaction state beyond what `ClientSession` offers."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from pymongo.client_session import TransactionOptions  # type: ignore[attr-defined]  # public
+from pymongo.monitoring import ConnectionClosedReason
+from pymongo.read_preferences import ReadPreference
+from pymongo.write_concern import WriteConcern
+
+from saferetry._driver.types import AnySession
+from saferetry._steps import Steps
+
+
+def restart_transaction(session: AnySession) -> Steps[None]:
+    """Make the session's next statement start a new transaction with a higher `txnNumber`.
+
+    As the transactions specification demands, this drops the mongos pin and the `recoveryToken`.
+    """
+    yield session._transaction.reset
+    session._transaction.set_starting()
+    session._start_retryable_write()
+
+
+def is_abortable(session: AnySession) -> bool:
+    """Return whether `abortTransaction` would reach the server that has the open transaction."""
+    transaction = session._transaction
+    has_lost_its_mongos = transaction.sharded and transaction.pinned_address is None
+    return transaction.active() and not transaction.starting() and not has_lost_its_mongos
+
+
+def drop_pinned_connection(session: AnySession) -> Steps[None]:
+    """Free the pool slot that a transaction occupies behind a load balancer."""
+    manager = session._transaction.conn_mgr
+    if manager is not None and manager.conn is not None:
+        # Closed first, because another thread or task may still be reading from it.
+        yield partial(manager.conn.close_conn, ConnectionClosedReason.ERROR)
+        yield session._unpin
+
+
+def commit_again(session: AnySession, write_concern: WriteConcern) -> Steps[bool]:
+    """Repeat a successful commit in order to wait for another write concern.
+
+    Returns:
+        False if the driver retried the command, which replaces the write concern with majority.
+    """
+    transaction = session._transaction
+    transaction.opts = TransactionOptions(None, write_concern, ReadPreference.PRIMARY)
+    transaction.attempt = 0
+    yield session.commit_transaction
+    return transaction.attempt <= 1

@@ -1,0 +1,92 @@
+"""The commit of a handler's transaction, with the recovery that each kind of error needs."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+from itertools import count
+
+from pymongo.errors import OperationFailure, PyMongoError
+
+from saferetry._driver.transaction import commit_again
+from saferetry._driver.types import AnySession
+from saferetry._error_codes import UNKNOWN_COMMIT_LABEL, Code, code_of, is_transient
+from saferetry._steps import Sleep, Steps, backoff
+from saferetry._transaction.budget import RetryBudget
+from saferetry._transaction.concerns import additional_concern_for
+from saferetry._transaction.replay import StatementLog
+from saferetry._transaction.sender import StatementSender, is_backpressure
+
+
+class Committer:
+    """Commits one transaction."""
+
+    def __init__(
+        self, session: AnySession, sender: StatementSender, log: StatementLog, budget: RetryBudget
+    ) -> None:
+        self._session = session
+        self._sender = sender
+        self._log = log
+        self._budget = budget
+        self._has_created_collections = False
+
+    def commit(self) -> Steps[None]:
+        """Commit with majority write concern, retrying within the budget."""
+        started = time.monotonic()
+        for attempt in count(1):
+            try:
+                yield from self._sender.replay_if_needed()
+                yield self._session.commit_transaction
+            except PyMongoError as exc:
+                if self._needs_collections(exc):
+                    self._sender.schedule_replay(exc)
+                    yield from self._create_collections()
+                    continue
+                if not is_transient(exc) or is_backpressure(exc) or not self._budget.remaining:
+                    raise
+                if exc.has_error_label(UNKNOWN_COMMIT_LABEL):
+                    yield Sleep(backoff(attempt))  # only the commit may be repeated
+                    continue
+                if not self._log.can_replay:
+                    raise
+                # If it did commit after all, the replay collides with its own record.
+                self._sender.schedule_replay(exc)
+                yield from self._sender.back_off(exc, attempt, started)
+            else:
+                return
+
+    def wait_for_clients_write_concern(self) -> Steps[None]:
+        """After the commit, wait for a write concern such as `w=3` that the client demands."""
+        concern = additional_concern_for(self._session.client, self._budget.seconds)
+        if concern is None:
+            return
+        try:
+            while not (yield from commit_again(self._session, concern)):
+                if not self._budget.remaining:
+                    raise OperationFailure(
+                        "the wait for replication was interrupted repeatedly",
+                        Code.WRITE_CONCERN_TIMEOUT.value,
+                    )
+        except PyMongoError as exc:
+            exc.add_note(
+                "saferetry: the handler's writes are majority-committed, but the client's write "
+                "concern was not confirmed. A repeated call returns the stored result."
+            )
+            raise
+
+    def _needs_collections(self, exc: PyMongoError) -> bool:
+        """Return whether a cross-shard transaction was rejected for creating a collection."""
+        is_rejected = code_of(exc) == Code.OPERATION_NOT_SUPPORTED_IN_TRANSACTION
+        return is_rejected and not self._has_created_collections
+
+    def _create_collections(self) -> Steps[None]:
+        """Create the written collections outside the transaction, unless they exist."""
+        self._has_created_collections = True
+        yield from self._sender.suspend()
+        client = self._session.client
+        for database, name in sorted(self._log.written_namespaces):
+            try:
+                yield partial(client.get_database(database).command, "create", name)
+            except OperationFailure as exc:
+                if exc.code != Code.NAMESPACE_EXISTS:
+                    raise

@@ -1,0 +1,122 @@
+"""Which transactions the reaper ends, and which it leaves alone."""
+
+import threading
+import time
+
+import pymongo
+import pytest
+from bson import Timestamp
+from pymongo.server_api import ServerApi
+
+from saferetry._retry.transaction_tag import END_OF_TAGS, LOWEST_TAG, MAX_ALLOWANCE, TransactionTag
+from tests.support.driving import done
+from tests.support.handler_process import abandon_transaction
+from tests.support.service import Service
+
+INCREMENT = {"$inc": {"n": 1}}
+
+
+@pytest.fixture
+def eager_reaper(monkeypatch):
+    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE", 0.2)
+    monkeypatch.setattr("saferetry._retry.reaper._REAP_INTERVAL", 0.05)
+    monkeypatch.setattr("saferetry._transaction.sender._REAP_AFTER", 0.05)
+
+
+async def wait_until(service, condition):
+    while not condition():
+        await done(service.sleep(0.01))
+
+
+async def test_slow_handler_finishes_beside_a_stream_of_fast_ones(service, eager_reaper):
+    service.plain_db.c.insert_one({"_id": 1, "n": 0})
+    slow_runs = []
+    finished = threading.Event()
+
+    @service.once()
+    async def slow(key):
+        await done(service.db.c.find_one_and_update({"_id": 1}, INCREMENT))
+        slow_runs.append(key)
+        assert len(slow_runs) <= 4
+        await done(service.sleep(1.5))
+
+    @service.once()
+    async def fast(key):
+        await done(service.db.c.update_one({"_id": 1}, INCREMENT))
+
+    async def call(number):
+        if number == 0:
+            try:
+                await done(slow("k"))
+            finally:
+                finished.set()
+            return 1
+        calls = 0
+        while not finished.is_set():
+            calls += 1
+            await done(fast(calls))
+            await done(service.sleep(0.1))
+        return calls
+
+    calls = await service.api.run_concurrently(call, 2)
+    assert service.stored("n") == [sum(calls)]
+
+
+async def test_idle_transaction_of_another_app_is_left_alone(service, proxy, admin, eager_reaper):
+    service.plain_db.c.insert_one({"_id": 1, "n": 0})
+    bystander = Service(service.api, proxy(), admin, service.plain_db.name)
+
+    @bystander.once()
+    async def idle(key):
+        await done(bystander.db.c.update_one({"_id": 2}, INCREMENT, upsert=True))
+        await done(service.sleep(0.3))
+        searches = service.log.sends("aggregate")
+        await wait_until(service, lambda: service.log.sends("aggregate") >= searches + 2)
+        blocker.abort_transaction()
+
+    @service.once()
+    async def blocked(key):
+        await done(service.db.c.update_one({"_id": 1}, INCREMENT))
+
+    async def call(number):
+        await done((idle, blocked)[number]("k"))
+
+    with admin.start_session() as blocker:
+        blocker.start_transaction()
+        service.plain_db.c.update_one({"_id": 1}, INCREMENT, session=blocker)
+        await service.api.run_concurrently(call, 2)
+    assert bystander.log.sends("update") == 1
+    assert service.stored("n") == [1, 1]
+
+
+@pytest.mark.parametrize("is_strict", [False, True], ids=["default", "strict Stable API"])
+@pytest.mark.parametrize("exists", [True, False], ids=["locked document", "new collection"])
+async def test_dead_workers_transaction_is_reaped(
+    service, mongod, proxy, processes, exists, is_strict
+):
+    if exists:
+        service.plain_db.create_collection("c")
+    abandon_transaction(processes, proxy().uri(service.plain_db.name), {"_id": 1})
+    if is_strict:
+        service.client_options["server_api"] = ServerApi("1", strict=True)
+        service.connect()
+
+    @service.once()
+    async def handle(key):
+        await service.insert(1, by="survivor")
+
+    with pymongo.timeout(20):  # the server's own limit is a minute
+        await done(handle("k"))
+    assert service.stored("by") == ["survivor"]
+
+
+def test_tag_survives_encoding_and_lies_in_the_past():
+    tag = TransactionTag.for_call("billing", "ffffffff")
+    tag.allowance = 1_000
+    encoded = tag.encode()
+    assert TransactionTag.decode(encoded) == TransactionTag(tag.app, tag.call, MAX_ALLOWANCE)
+    assert LOWEST_TAG <= encoded < END_OF_TAGS < Timestamp(int(time.time()), 0)
+
+
+def test_tag_of_release_0_2_identifies_its_call():
+    assert TransactionTag.decode(Timestamp(1, 7)).call == 7
