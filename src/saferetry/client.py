@@ -62,7 +62,6 @@ class _RetryingClientMixin(ClientHooks):
             self._saferetry.settings.disabled
             or operation.session is None
             or (operation.is_read and not operation.is_retryable)
-            or operation.is_client_bulk
         ):
             return operation.send()
         loop = RetryLoop(operation, operation.session, self._saferetry)

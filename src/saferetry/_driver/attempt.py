@@ -7,15 +7,17 @@ from typing import Any
 
 from pymongo import helpers_shared
 from pymongo.asynchronous import mongo_client as async_client
+from pymongo.errors import PyMongoError
 from pymongo.synchronous import mongo_client as sync_client
 
 from saferetry._driver.backend import backend_of, is_async
-from saferetry._driver.bulk import CollectionBulk
 from saferetry._driver.connection import Connection
 from saferetry._driver.no_ops import neutralize_no_ops
 from saferetry._driver.operation import Operation
+from saferetry._driver.resend import Resend
 from saferetry._driver.session import CommandObserver
-from saferetry._driver.types import AnyClient, AnySession
+from saferetry._driver.sharded_upserts import check_upserts
+from saferetry._driver.types import AnyClient, AnySession, Document
 from saferetry._steps import Steps
 
 # The codes of the retryable reads and writes specifications. Errors of reads carry no label.
@@ -26,34 +28,42 @@ class DriverAttempt:
     """Mixin for PyMongo's `_ClientConnectionRetryable`; create one with `new_attempt`.
 
     Attributes:
-        run: sends the operation. The first call includes the driver's own retry.
+        run: sends the operation. The first call includes the driver's own retry. Raises
+            `UnsafeResendError` instead of any retry that the server might apply a second time.
         was_sent: reset before each server selection, for the observer to set. While it is false,
-            an error comes from connecting and says nothing about the operation.
+            an error comes from connecting or probing and says nothing about the operation.
+        command: the latest command, for the observer to set.
+        executions: how many sends of that command may have been executed, for the observer to set.
+        is_probing: whether the session's commands are probes and not the operation's own.
     """
 
     run: Callable[[], Any]
     was_sent = False
+    command: Document
+    executions = 0
+    is_probing = False
     _had_txn_number = False
 
     # The driver's attributes.
     _client: AnyClient
     _session: Any
+    _bulk: Any
     _func: Any
     _is_read: bool
     _retryable: bool
-    _last_error: Exception | None
+    _last_error: PyMongoError | None
 
     def __init__(self, operation: Operation, observer: CommandObserver) -> None:
         super().__init__(operation.client, **operation._arguments)  # type: ignore[call-arg]  # mixin
         self._session.observer = observer
-        self._wrapped_bulk = operation.bulk
+        self._wrapped_operation = operation
         self._send = self._func
         self._needs_txn_number = self._retryable
         if not self._is_read:
             self._func = self._send_write
 
     @property
-    def previous_error(self) -> Exception | None:
+    def previous_error(self) -> PyMongoError | None:
         """The error that caused the latest retry. The error of that retry may hide it."""
         return self._last_error
 
@@ -61,10 +71,12 @@ class DriverAttempt:
         """Wait until a suitable server is known; the async client returns an awaitable."""
         return self._get_server()
 
-    def prepare_resend(self, error: Exception) -> None:
+    def prepare_resend(self, error: PyMongoError) -> None:
         """Make the next `run` a single attempt at the same command, with the same `txnNumber`."""
         self._retryable = self._is_read  # for a retryable write, `run` takes a new txnNumber
         self._retrying = True
+        if self._bulk is not None:
+            self._bulk.retrying = True
         self._attempt_number = 1
         self._last_error = error
 
@@ -87,13 +99,18 @@ class DriverAttempt:
             )
         self._retryable = is_retryable
         self._had_txn_number = is_retryable
-        bulk = self._wrapped_bulk
-        if is_retryable and isinstance(bulk, CollectionBulk) and bulk.is_amid_ordered_updates:
-            return backend_of(self._client).run(self._resume_updates(bulk, session, conn))
+        if is_retryable and self.executions:
+            return backend_of(self._client).run(self._resend(session, conn))
         return self._send(session, conn, is_retryable)
 
-    def _resume_updates(self, bulk: CollectionBulk, session: AnySession, conn: Any) -> Steps[Any]:
-        yield from neutralize_no_ops(bulk, session, conn)
+    def _resend(self, session: AnySession, conn: Any) -> Steps[Any]:
+        resend = Resend(self._wrapped_operation, self.command, conn)
+        self.is_probing = True
+        try:
+            yield from check_upserts(resend)
+            yield from neutralize_no_ops(resend)
+        finally:
+            self.is_probing = False
         return (yield lambda: self._send(session, conn, True))
 
 

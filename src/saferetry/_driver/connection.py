@@ -27,7 +27,12 @@ class Connection:
     @property
     def supports_retryable_writes(self) -> bool:
         """Whether the server is a replica set member or a mongos."""
-        return bool(self._raw.is_repl or self._raw.is_mongos)
+        return bool(self._raw.is_repl or self.is_mongos)
+
+    @property
+    def is_mongos(self) -> bool:
+        """Whether the server is a mongos. Behind a load balancer only its service id shows that."""
+        return bool(self._raw.is_mongos or self._raw.service_id)
 
     @property
     def max_wire_version(self) -> int:

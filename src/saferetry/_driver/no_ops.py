@@ -1,44 +1,145 @@
-"""Makes the resend of ordered updates safe although some of them changed nothing."""
+"""Makes the resend of an ordered bulk write safe although some members changed nothing.
+
+The server deduplicates only statements that had an effect. The others would run again and see the
+changes of their successors. A probe under the same `txnNumber` tells them apart: it cannot write,
+and the server answers the executed statement ids from the session's history.
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterable, Mapping, Sequence
 
-from saferetry._driver.bulk import CollectionBulk
-from saferetry._driver.types import AnySession, Document
+import bson
+from pymongo.errors import WriteError
+
+from saferetry._driver.bulk import Member
+from saferetry._driver.bulk_errors import write_errors_in
+from saferetry._driver.resend import Resend, UnsafeResendError, bulk_write_op
+from saferetry._driver.types import Command
+from saferetry._error_codes import Code, is_transient
 from saferetry._steps import Steps
 
+NO_CHANGE = {"$setOnInsert": {"x": 1}}
+NO_MATCH: Mapping[str, object] = {"_id": {"$in": []}}
 
-def neutralize_no_ops(bulk: CollectionBulk, session: AnySession, conn: Any) -> Steps[None]:
-    """Keep the updates that changed nothing from being evaluated again in a resend.
+_PROBE_SIZE = 1_000  # statements; their filters must fit into one command
+_MEMBER_OVERHEAD = 64  # bytes that `bulkWrite` adds to a statement, at most
+_COMMAND_OVERHEAD = 2**20  # bytes allowed for the rest of a message
+_NO_HISTORY = "the server did not tell which members of the bulk write it has applied"
 
-    The server deduplicates only updates that had an effect. The others would run again and
-    see the changes of their successors. A probe with an unknown operator, under the same
-    `txnNumber`, tells them apart without writing: executed statements are answered from the
-    session's history, and all others fail to parse.
+
+def neutralize_no_ops(resend: Resend) -> Steps[None]:
+    """Keep the members that changed nothing from being evaluated again.
+
+    Raises:
+        UnsafeResendError: that is not possible.
     """
-    run = bulk._raw.current_run
-    first = run.idx_offset
-    members = run.ops[first : first + conn.max_write_batch_size]
-    database = bulk.collection.database
-    # Automatic encryption rejects the unknown operator before it reaches the server.
-    if len(members) <= 1 or database.client.options.auto_encryption_opts:
+    bulk = resend.operation.bulk
+    if bulk is None or not bulk.is_ordered or "insert" in resend.command:
         return
-    probe = {
-        "update": bulk.collection.name,
-        "updates": [{"q": {}, "u": {"$saferetry": 1}}] * len(members),
-        "ordered": False,
+    members = resend.members
+    if all(member.kind == "insert" for member in members[:-1]):
+        return
+    executed = yield from _executed_statements(resend, members)
+    evaluated = members[: max(executed, default=-1) + 1]
+    no_ops = {
+        index: _as_no_op(member)
+        for index, member in enumerate(evaluated)
+        if index not in executed and member.kind != "insert"
     }
-    reply = yield lambda: conn.command(
-        database.name, probe, session=session, client=database.client, retryable_write=True
-    )
-    no_effect = {error["index"] for error in reply.get("writeErrors", ())}
-    last_effect = max(set(range(len(members))) - no_effect, default=0)
-    for index in no_effect & set(range(last_effect)):
-        run.ops[first + index] = _as_no_op(members[index])
+    _check_size(resend, evaluated, no_ops)
+    for index, no_op in no_ops.items():
+        resend.replace(index, no_op)
 
 
-def _as_no_op(update: Document) -> Document:
-    """Return an update statement that matches the same documents and changes nothing."""
-    options = {name: value for name, value in update.items() if name != "arrayFilters"}
-    return {**options, "u": {"$setOnInsert": {"x": 1}}, "upsert": False}
+def _check_size(resend: Resend, evaluated: Sequence[Member], no_ops: Mapping[int, Member]) -> None:
+    """Check that no executed member moves to the next batch, which has another `txnNumber`."""
+    codec = resend.operation.codec_options
+
+    def size(members: Iterable[Member]) -> int:
+        encoded = (bson.encode(member.statement, codec_options=codec) for member in members)
+        return sum(len(statement) + _MEMBER_OVERHEAD for statement in encoded)
+
+    growth = size(no_ops.values()) - size(evaluated[index] for index in no_ops)
+    if growth > 0 and size(evaluated) + growth + _COMMAND_OVERHEAD > resend.conn.max_message_size:
+        raise UnsafeResendError("the retry might not fit into one message: use smaller bulk writes")
+
+
+def _executed_statements(resend: Resend, members: Sequence[Member]) -> Steps[set[int]]:
+    operation = resend.operation
+    # mongos and automatic encryption parse a statement before the history is consulted.
+    is_parsed_early = resend.connection.is_mongos or operation.client.options.auto_encryption_opts
+    if "update" in resend.command and not is_parsed_early:
+        return (yield from _probe_with_unknown_operator(resend, members))
+    if "delete" in resend.command:
+        return set()  # later deletes cannot make an earlier one match
+    executed: set[int] = set()
+    for first in range(0, len(members), _PROBE_SIZE):
+        executed |= yield from _probe_with_no_ops(
+            resend, members[first : first + _PROBE_SIZE], first
+        )
+    return executed
+
+
+def _probe_with_unknown_operator(resend: Resend, members: Sequence[Member]) -> Steps[set[int]]:
+    """Return the ids of the statements that do not fail to parse. This reads no document."""
+    database, collection = members[0].namespace
+    updates = [{"q": {}, "u": {"$saferetry": 1}}] * len(members)
+    command: Command = {"update": collection, "updates": updates, "ordered": False}
+    reply = yield from resend.probe(database, command, same_txn_number=True)
+    _raise_first(error for error in write_errors_in(reply) if error.code != Code.FAILED_TO_PARSE)
+    return set(range(len(members))) - {error["index"] for error in reply.get("writeErrors", ())}
+
+
+def _probe_with_no_ops(resend: Resend, members: Sequence[Member], first_id: int) -> Steps[set[int]]:
+    """Return the statement ids that the server reports as retried."""
+    probes = [_probe_for(member, is_mongos=resend.connection.is_mongos) for member in members]
+    command: Command
+    if resend.operation.is_client_bulk:
+        database = "admin"
+        namespaces = list({probe.namespace for probe in probes})
+        command = {
+            "bulkWrite": 1,
+            "ops": [bulk_write_op(probe, namespaces.index(probe.namespace)) for probe in probes],
+            "nsInfo": [{"ns": ".".join(namespace)} for namespace in namespaces],
+            "errorsOnly": True,
+        }
+    else:
+        database, collection = members[0].namespace
+        command = {"update": collection, "updates": [probe.statement for probe in probes]}
+    ids = list(range(first_id, first_id + len(members)))
+    command.update(resend.variables, ordered=False, stmtIds=ids)
+    reply = yield from resend.probe(database, command, same_txn_number=True)
+    _raise_first(write_errors_in(reply))
+    executed = set(reply.get("retriedStmtIds", ()))
+    if len(executed) < reply["nModified"] + len(reply.get("upserted", ())):
+        raise UnsafeResendError(_NO_HISTORY)  # older servers do not list them
+    return executed
+
+
+def _raise_first(errors: Iterable[WriteError]) -> None:
+    for error in errors:
+        raise error if is_transient(error) else UnsafeResendError(_NO_HISTORY)
+
+
+def _probe_for(member: Member, *, is_mongos: bool) -> Member:
+    """Return a statement that writes nothing and reaches the shard that has a member's history."""
+    statement = member.statement
+    if not is_mongos:
+        return Member("update", member.namespace, {"q": NO_MATCH, "u": NO_CHANGE})
+    if member.kind != "insert":
+        routing = {name: statement[name] for name in statement.keys() & {"q", "collation", "hint"}}
+        return Member("update", member.namespace, {**routing, "u": NO_CHANGE})
+    # mongos fails on the history of an insert if an update by `_id` asks for it. The condition is
+    # never true, but unlike `NO_MATCH` it cannot be simplified into one that needs no shard.
+    query = {"_id": {"$eq": statement.get("_id")}, "$expr": {"$ne": ["$_id", "$_id"]}}
+    return Member("delete", member.namespace, {"q": query, "limit": 1})
+
+
+def _as_no_op(member: Member) -> Member:
+    """Return a statement that changes nothing. An update still counts its match."""
+    if member.kind == "delete":
+        return member._replace(statement={"q": NO_MATCH, "limit": 1})
+    dropped = ("arrayFilters", "upsert")
+    options = {name: value for name, value in member.statement.items() if name not in dropped}
+    return member._replace(statement={**options, "u": NO_CHANGE})

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from contextlib import nullcontext
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 import pymongo
 from pymongo.errors import (
@@ -13,13 +13,14 @@ from pymongo.errors import (
     NetworkTimeout,
     PyMongoError,
     WaitQueueTimeoutError,
-    WriteConcernError,
 )
 
 from saferetry import events
 from saferetry._driver.attempt import RETRYABLE_CODES, new_attempt
+from saferetry._driver.bulk_errors import deferred_error, unwrap, wrap, write_errors_in
 from saferetry._driver.connection import Connection
 from saferetry._driver.operation import CODEC_ERRORS, Operation
+from saferetry._driver.resend import UnsafeResendError
 from saferetry._driver.session import CommandObserver, mark_dirty
 from saferetry._driver.timeouts import enclosing_timeout, remaining_timeout
 from saferetry._driver.types import AnySession, Command, Document
@@ -32,6 +33,7 @@ from saferetry._error_codes import (
 from saferetry._retry.client_state import ClientState
 from saferetry._retry.max_time import max_time_ms
 from saferetry._retry.multi_write import MultiWrite, multi_write_of
+from saferetry._retry.outcome import is_shard_failure, may_have_been_applied, was_rejected
 from saferetry._retry.reaper import reap_abandoned
 from saferetry._steps import Sleep, Steps, backoff
 from saferetry.errors import RetryRefusedError
@@ -42,9 +44,7 @@ _AUTHENTICATION_GRACE = 3.0  # seconds for which a starting server may reject va
 _MIN_SOCKET_TIMEOUTS = 3  # that a command may use up, however short `retry_ms` is
 _WIRE_VERSION_5_0 = 13
 
-_INTERRUPTIONS = {Code.MAX_TIME_MS_EXPIRED, Code.INTERRUPTED}
-_REJECTED_BEFORE_EXECUTION = {Code.NOT_WRITABLE_PRIMARY, Code.NOT_PRIMARY_NO_SECONDARY_OK}
-_MAY_BE_PARTLY_APPLIED = (RETRYABLE_CODES | _INTERRUPTIONS) - _REJECTED_BEFORE_EXECUTION
+_UNKNOWN_OUTCOME = "saferetry: this write may have taken effect in part or whole."
 
 _log = logging.getLogger("saferetry")
 
@@ -55,6 +55,7 @@ class RetryLoop(CommandObserver):
     # These describe the latest command.
     _txn_number: int | None = None  # 0 if it had none; None until a command is sent
     _is_safe_to_resend = True
+    _connection: Connection | None = None
     _max_time_ms: int | None = None  # the limit that was injected
 
     _multi_write: MultiWrite | None = None
@@ -93,7 +94,9 @@ class RetryLoop(CommandObserver):
                     result = yield self._attempt.run
                 except PyMongoError as exc:
                     failures += 1
-                    yield from self._prepare_retry_or_raise(exc, failures)
+                    yield from self._prepare_retry_or_raise(unwrap(exc), failures)
+                except UnsafeResendError as exc:
+                    self._decline_resend(exc)
                 except RetryRefusedError as exc:
                     self._emit("refused", exc)
                     raise
@@ -107,8 +110,9 @@ class RetryLoop(CommandObserver):
                         self._multi_write.remember()
                     raise
                 else:
-                    if self._multi_write:
-                        yield from self._multi_write.remember_if_partly_applied(None)
+                    bulk = self._operation.bulk
+                    if bulk is not None and (error := deferred_error(bulk)):
+                        yield from self._give_up(error)
                     return result
         finally:
             self._attempt.close()
@@ -117,6 +121,12 @@ class RetryLoop(CommandObserver):
     def on_command(self, command: Command, connection: Connection, *, is_retryable: bool) -> None:
         """Refuse the repetition of a multi-document write, and inject `maxTimeMS`."""
         operation = self._operation
+        if self._attempt.is_probing:
+            if self._socket_timeout and is_retryable:
+                self._inject_max_time(command, is_resend=True)
+            return
+        if operation.is_client_bulk and "bulkWrite" not in command:
+            return  # the driver is reading the cursor of results
         if not (self._client_state.has_authenticated or connection.supports_retryable_writes):
             _log.warning(
                 "%s is a standalone server: writes cannot be retried. Start mongod with --replSet",
@@ -126,9 +136,12 @@ class RetryLoop(CommandObserver):
             self._multi_write = multi_write_of(operation, command)
             if self._multi_write:
                 self._multi_write.refuse_if_repeated()
+        self._connection = connection
         self._attempt.was_sent = True
+        self._attempt.command = command
         txn_number = command["txnNumber"] if is_retryable else 0
         is_resend = txn_number == self._txn_number
+        self._attempt.executions = self._attempt.executions + 1 if is_resend and txn_number else 1
         if not is_resend:  # each batch of a bulk write has its own deadline
             self._txn_number = txn_number
             seconds = max(self._retry_seconds, _MIN_SOCKET_TIMEOUTS * self._socket_timeout)
@@ -140,9 +153,23 @@ class RetryLoop(CommandObserver):
             # Before 5.0, the reply to a resent unordered insert omits its write errors.
             self._is_safe_to_resend &= connection.max_wire_version >= _WIRE_VERSION_5_0
 
-    def on_reply(self, reply: Document) -> None:  # noqa: ARG002
-        """Note that the server has accepted the client's credentials."""
+    def on_reply(self, reply: Document) -> None:
+        """Note what a reply proves, and interrupt a bulk write whose batch must be resent."""
         self._client_state.has_authenticated = True
+        if self._attempt.is_probing:
+            return
+        if "errorLabels" in reply and was_rejected(reply):
+            self._attempt.executions -= 1
+        if self._operation.bulk is not None and self._is_safe_to_resend and self._is_mongos:
+            # mongos reports a shard's failure as write errors. If the driver saw them, it would
+            # move on to the next `txnNumber`, after which the batch cannot be resent.
+            for error in write_errors_in(reply):
+                if is_shard_failure(error) and time.monotonic() < self._deadline:
+                    raise error
+
+    @property
+    def _is_mongos(self) -> bool:
+        return self._connection is not None and self._connection.is_mongos
 
     def _inject_max_time(self, command: Command, *, is_resend: bool) -> None:
         if command.get("maxTimeMS", self._max_time_ms) != self._max_time_ms:
@@ -162,7 +189,7 @@ class RetryLoop(CommandObserver):
             timeout = NetworkTimeout("exceeded the socket timeout and was stopped on the server")
             timeout.__cause__ = exc
             exc = timeout
-        for error in (self._attempt.previous_error, exc):
+        for error in (unwrap(self._attempt.previous_error or exc), exc):
             if isinstance(error, ConnectionFailure):
                 self._network_error = error
         should_retry = self._should_retry(exc)
@@ -202,7 +229,9 @@ class RetryLoop(CommandObserver):
         if not self._is_safe_to_resend:
             return False
         if not self._attempt.was_sent:
-            return True  # a failure to connect says nothing about the earlier send
+            return True  # a failure to connect or probe says nothing about the earlier send
+        if self._is_mongos and not isinstance(exc, NetworkTimeout) and is_shard_failure(exc):
+            return True
         if not self._operation.is_read:
             # A write that the injected limit has stopped has no label.
             return isinstance(exc, NetworkTimeout) or exc.has_error_label(RETRYABLE_WRITE_LABEL)
@@ -212,20 +241,39 @@ class RetryLoop(CommandObserver):
 
     def _give_up(self, exc: PyMongoError) -> Steps[NoReturn]:
         """Raise the error with a note on what is known about the write."""
-        is_outcome_unknown = not self._is_safe_to_resend and _may_have_been_applied(exc)
-        if self._multi_write and is_outcome_unknown:
-            self._multi_write.remember()
-        elif self._multi_write:
-            is_outcome_unknown = yield from self._multi_write.remember_if_partly_applied(exc)
-        if is_outcome_unknown:
-            exc.add_note(
-                "saferetry: this write may have taken effect in part or whole. It was not retried."
-            )
+        error = exc if self._txn_number is None else wrap(exc, self._operation.bulk)
+        if isinstance(exc, ConnectionFailure) and self._is_safe_to_resend:
+            error.add_note(f"saferetry: {self._describe_retries()}")
+        elif (yield from self._remember_if_outcome_unknown(exc)):
+            retries = "" if self._is_safe_to_resend else " It was not retried."
+            error.add_note(_UNKNOWN_OUTCOME + retries)
         if isinstance(exc, ConnectionFailure):
-            if self._is_safe_to_resend:
-                exc.add_note(f"saferetry: {self._describe_retries()}")
             self._emit("gave_up", exc)
-        raise exc
+        raise error
+
+    def _remember_if_outcome_unknown(self, exc: PyMongoError) -> Steps[bool]:
+        """Return whether a write may have been applied, and then guard a multi-document one."""
+        if self._operation.is_read or self._txn_number is None:
+            return False
+        is_counted = self._attempt.was_sent and not was_rejected(
+            getattr(exc, "details", None) or {}
+        )
+        was_resent = self._attempt.executions > (1 if is_counted else 0)
+        if may_have_been_applied(exc, is_mongos=self._is_mongos, was_resent=was_resent):
+            if self._multi_write:
+                self._multi_write.remember()
+            return True
+        if self._multi_write:
+            return (yield from self._multi_write.remember_if_partly_applied(exc))
+        return False
+
+    def _decline_resend(self, reason: UnsafeResendError) -> NoReturn:
+        """Raise the error that the resend was meant to overcome."""
+        exc = self._network_error or unwrap(cast("PyMongoError", self._attempt.previous_error))
+        error = wrap(exc, self._operation.bulk)
+        error.add_note(f"{_UNKNOWN_OUTCOME} It was not retried, because {reason}.")
+        self._emit("gave_up", exc)
+        raise error from error.__cause__
 
     def _describe_retries(self) -> str:
         seconds = time.monotonic() - self._started
@@ -242,11 +290,3 @@ class RetryLoop(CommandObserver):
     def _emit(self, kind: events.Kind, exc: Exception) -> None:
         seconds = time.monotonic() - self._started
         events.emit(kind, app=None, handler=str(self._operation), seconds=seconds, exc=exc)
-
-
-def _may_have_been_applied(exc: PyMongoError) -> bool:
-    """Return whether a write that was sent once may have taken effect despite this error."""
-    code = (getattr(exc, "details", None) or {}).get("code")
-    if isinstance(exc, WriteConcernError) or code in _MAY_BE_PARTLY_APPLIED:
-        return True
-    return isinstance(exc, ConnectionFailure) and code is None

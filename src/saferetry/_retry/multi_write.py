@@ -18,14 +18,19 @@ from typing import Any
 
 from pymongo.errors import PyMongoError, WriteError
 
+from saferetry._driver.bulk import Member
+from saferetry._driver.bulk_errors import write_errors_in
+from saferetry._driver.no_ops import NO_MATCH
 from saferetry._driver.operation import Operation
-from saferetry._driver.types import Document
+from saferetry._driver.resend import members_of
+from saferetry._driver.types import Command, Document
+from saferetry._error_codes import is_infrastructure
 from saferetry._retry.write_analysis import is_multi, non_idempotent_digest
 from saferetry._steps import Steps, current_task
 from saferetry.errors import RetryRefusedError
 
 REFUSAL_WINDOW = 60.0  # seconds; an application's retry loop comes back sooner
-_EFFECT_COUNTERS = ("nInserted", "nUpserted", "nModified", "nRemoved")
+_EFFECT_COUNTERS = ("nInserted", "nUpserted", "nModified", "nRemoved", "nDeleted")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -56,13 +61,10 @@ _history = _ThreadHistory()
 
 def multi_write_of(operation: Operation, command: Document) -> MultiWrite | None:
     """Return the multi-document write that a command begins, or None for any other write."""
-    if operation.bulk is not None:
-        statements = [member.statement for member in operation.bulk.members]
-    else:
-        statements = [*command.get("updates", ()), *command.get("deletes", ())]
-    if not any(map(is_multi, statements)):
+    members = members_of(operation, command)
+    if not any(map(is_multi, members)):
         return None
-    return MultiWrite(operation, statements, command.get("let"))
+    return MultiWrite(operation, members, command.get("let"))
 
 
 class MultiWrite:
@@ -70,20 +72,19 @@ class MultiWrite:
 
     Args:
         operation: the driver's operation.
-        statements: its inserts, updates and deletes, as the server gets them.
+        members: its inserts, updates and deletes, as the server gets them.
         let: the variables that the statements may use.
     """
 
     def __init__(
-        self, operation: Operation, statements: Sequence[Document], let: Document | None
+        self, operation: Operation, members: Sequence[Member], let: Document | None
     ) -> None:
-        self._bulk = operation.bulk
-        self._collection = operation.collection
-        self._statements = statements
+        self._operation = operation
+        self._members = members
         self._let = let
         # Identified by servers and not by client, because a loop may create one for each attempt.
         servers = sorted(operation.client.topology_description.server_descriptions())
-        self._target = f"{servers} {self._collection.full_name}"
+        self._deployment = str(servers)
 
     def refuse_if_repeated(self) -> None:
         """Check the write against those of this thread or task whose outcome is unknown.
@@ -95,7 +96,7 @@ class MultiWrite:
         _history.outcomes = [outcome for outcome in _history.outcomes if now < outcome.expires]
         if not _history.outcomes:
             return
-        digest = non_idempotent_digest(self._target, self._statements)
+        digest = non_idempotent_digest(self._deployment, self._members)
         for outcome in _history.outcomes:
             if outcome.digest == digest and outcome.applies_to_caller:
                 raise RetryRefusedError(
@@ -107,7 +108,7 @@ class MultiWrite:
 
     def remember(self) -> _UnknownOutcome | None:
         """Record that the outcome is unknown, unless the write is idempotent."""
-        digest = non_idempotent_digest(self._target, self._statements)
+        digest = non_idempotent_digest(self._deployment, self._members)
         if digest is None:
             return None
         task = current_task()
@@ -116,53 +117,43 @@ class MultiWrite:
         _history.outcomes.append(outcome)
         return outcome
 
-    def remember_if_partly_applied(self, exc: Exception | None) -> Steps[bool]:
-        """Record the write if it failed after possibly changing something; return whether so.
-
-        Args:
-            exc: the error, or None if the driver's call returned. A bulk write may have errors
-                even then, which the driver raises afterwards.
-        """
-        result: Document = {"writeErrors": [exc.details] if isinstance(exc, WriteError) else []}
-        if self._bulk is not None:
-            result = self._bulk.result
-        if exc is None and not (result["writeErrors"] or result.get("writeConcernErrors")):
-            return False
+    def remember_if_partly_applied(self, exc: Exception) -> Steps[bool]:
+        """Record a rejected write if it may have changed something first; return whether so."""
         outcome = self.remember()  # first, because the probe below may be cancelled
         if outcome is None:
             return False
-        if result.get("writeConcernErrors") or any(map(result.get, _EFFECT_COUNTERS)):
-            return True
-        failed = [self._statements[error["index"]] for error in result["writeErrors"]]
-        if not (yield from self._were_rejected_before_execution(failed)):
-            return True
+        failed = self._members if isinstance(exc, WriteError) else []
+        if (bulk := self._operation.bulk) is not None:
+            if bulk.result["writeConcernErrors"] or any(map(bulk.result.get, _EFFECT_COUNTERS)):
+                return True
+            failed = [self._members[error["index"]] for error in bulk.write_errors]
+        for member in filter(is_multi, failed):
+            if not (yield from self._was_rejected_before_execution(member)):
+                return True
         _history.outcomes = [other for other in _history.outcomes if other is not outcome]
         return False
 
-    def _were_rejected_before_execution(self, failed: list[Document]) -> Steps[bool]:
-        """Return whether the failed multi-updates also fail when they match no document.
+    def _was_rejected_before_execution(self, member: Member) -> Steps[bool]:
+        """Return whether a failed update or delete also fails when it matches no document.
 
         The error code does not tell: BadValue is returned both while parsing and halfway through.
         """
-        updates = [_matching_nothing(each) for each in failed if is_multi(each) and "u" in each]
-        if not updates:
-            return True
-        probe = {
-            "update": self._collection.name,
-            "updates": updates,
-            "ordered": False,
+        probe: Command = {
+            member.kind: member.namespace.collection,
+            f"{member.kind}s": [_matching_nothing(member.statement)],
             "writeConcern": {"w": 1},
         }
         if self._let:
             probe["let"] = self._let
-        codec = self._collection.codec_options
+        database = self._operation.client[member.namespace.database]
+        codec = self._operation.codec_options
         try:
-            reply = yield partial(self._collection.database.command, probe, codec_options=codec)
+            reply = yield partial(database.command, probe, codec_options=codec)
         except PyMongoError:
             return False
-        return len(reply.get("writeErrors", ())) >= len(updates)
+        return any(not is_infrastructure(error) for error in write_errors_in(reply))
 
 
-def _matching_nothing(update: Document) -> Document:
-    conditions = [*update["q"].get("$and", ()), {"_id": {"$in": []}}]
-    return {**update, "q": {**update["q"], "$and": conditions}, "upsert": False}
+def _matching_nothing(statement: Document) -> Document:
+    options = {name: value for name, value in statement.items() if name != "upsert"}
+    return {**options, "q": {"$and": [statement["q"], NO_MATCH]}}

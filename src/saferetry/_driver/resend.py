@@ -1,0 +1,118 @@
+"""A write command that is about to be sent again, and the probes that may precede it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from pymongo.errors import PyMongoError
+
+from saferetry._driver.bulk import CollectionBulk, Member, Namespace
+from saferetry._driver.connection import Connection
+from saferetry._driver.operation import CODEC_ERRORS, Operation
+from saferetry._driver.types import Command, Document
+from saferetry._error_codes import is_transient
+from saferetry._steps import Steps
+
+_BULK_WRITE_FIELDS = {"q": "filter", "u": "updateMods"}
+
+
+class UnsafeResendError(Exception):
+    """The server is not known to deduplicate a command. The message says why, for the user."""
+
+
+@dataclass(frozen=True, slots=True)
+class Resend:
+    """A retryable write command that may have been executed already.
+
+    Attributes:
+        operation: the operation that it belongs to.
+        command: the command as it was last sent.
+        conn: the driver's connection on which it will be sent.
+    """
+
+    operation: Operation
+    command: Document
+    conn: Any
+
+    @property
+    def connection(self) -> Connection:
+        """The connection on which it will be sent."""
+        return Connection(self.conn)
+
+    @property
+    def members(self) -> list[Member]:
+        """Its statements, by statement id. Those of a bulk write's next batch may follow."""
+        members = members_of(self.operation, self.command)
+        bulk = self.operation.bulk
+        if isinstance(bulk, CollectionBulk):
+            run = bulk._raw.current_run
+            members = [members[index] for index in run.index_map[run.idx_offset :]]
+        elif bulk is not None:
+            members = members[bulk._raw.idx_offset :]
+        return members[: self.conn.max_write_batch_size]
+
+    def replace(self, statement_id: int, member: Member) -> None:
+        """Replace an update or delete of a bulk write with another of its kind."""
+        bulk = self.operation.bulk
+        if isinstance(bulk, CollectionBulk):
+            run = bulk._raw.current_run
+            run.ops[run.idx_offset + statement_id] = member.statement
+        elif bulk is not None:
+            bulk._raw.ops[bulk._raw.idx_offset + statement_id] = member.kind, bulk_write_op(member)
+
+    def probe(self, database: str, command: Command, *, same_txn_number: bool) -> Steps[Document]:
+        """Send a command that writes nothing, and return its reply.
+
+        Raises:
+            PyMongoError: it failed, but may succeed later.
+            UnsafeResendError: it failed for good.
+        """
+        operation = self.operation
+        try:
+            reply: Document = yield lambda: self.conn.command(
+                database,
+                command,
+                codec_options=operation.codec_options.with_options(document_class=dict),
+                session=operation.session,
+                client=operation.client,
+                retryable_write=same_txn_number,
+            )
+        except (PyMongoError, *CODEC_ERRORS) as exc:
+            if is_transient(exc):
+                raise
+            raise UnsafeResendError(
+                f"the check that a retry is safe failed with {type(exc).__name__}"
+            ) from exc
+        return reply
+
+    @property
+    def variables(self) -> Document:
+        """The `let` option, for a probe that repeats the filters."""
+        return {"let": self.command["let"]} if "let" in self.command else {}
+
+
+def members_of(operation: Operation, command: Document) -> list[Member]:
+    """Return all members of a bulk write, or the update or delete in any other write command."""
+    if operation.bulk is not None:
+        return operation.bulk.members
+    name = next(iter(command))
+    if name not in ("update", "delete", "findAndModify"):
+        return []
+    namespace = Namespace(operation.collection.database.name, command[name])
+    if name == "update":
+        return [Member("update", namespace, statement) for statement in command["updates"]]
+    if name == "delete":
+        return [Member("delete", namespace, statement) for statement in command["deletes"]]
+    options = command.keys() & {"upsert", "collation", "arrayFilters"}
+    statement = {"q": command["query"]} | {option: command[option] for option in options}
+    if "update" in command:
+        return [Member("update", namespace, statement | {"u": command["update"]})]
+    return [Member("delete", namespace, statement | {"limit": 1})]
+
+
+def bulk_write_op(member: Member, namespace_index: int = 0) -> Document:
+    """Return a single-document update or delete as an entry of the `bulkWrite` command."""
+    fields = {_BULK_WRITE_FIELDS.get(name, name): value for name, value in member.statement.items()}
+    fields.pop("limit", None)
+    return {member.kind: namespace_index, **fields}

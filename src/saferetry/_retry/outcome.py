@@ -1,0 +1,67 @@
+"""What an error says about the write that it ended, outside a transaction."""
+
+from __future__ import annotations
+
+from pymongo.errors import (
+    BulkWriteError,
+    ClientBulkWriteException,
+    PyMongoError,
+    WriteConcernError,
+    WriteError,
+)
+
+from saferetry._driver.types import Document
+from saferetry._error_codes import (
+    OVERLOADED_LABEL,
+    Code,
+    code_of,
+    is_infrastructure,
+    is_overloaded,
+    is_transient,
+)
+
+_NOT_PRIMARY = {Code.NOT_WRITABLE_PRIMARY, Code.NOT_PRIMARY_NO_SECONDARY_OK}
+
+# Transient, but somebody has asked for the operation to end, or its `txnNumber` is superseded.
+_FINAL_CODES = {
+    Code.MAX_TIME_MS_EXPIRED,
+    Code.WRITE_CONCERN_TIMEOUT,
+    Code.INTERRUPTED,
+    Code.TRANSACTION_TOO_OLD,
+}
+
+
+def was_rejected(reply: Document) -> bool:
+    """Return whether the labels of a reply state that the command was not executed."""
+    labels = reply.get("errorLabels", ())
+    return "NoWritesPerformed" in labels or (
+        OVERLOADED_LABEL in labels and "RetryableError" in labels
+    )
+
+
+def is_shard_failure(exc: PyMongoError) -> bool:
+    """Return whether an error from mongos is worth a retry. It does not label those of shards."""
+    return is_transient(exc) and not is_overloaded(exc) and code_of(exc) not in _FINAL_CODES
+
+
+def may_have_been_applied(exc: PyMongoError, *, is_mongos: bool, was_resent: bool) -> bool:
+    """Return whether a write may have taken effect despite an error; True unless it is known.
+
+    A multi-document statement can also be partly applied when its data causes the error.
+
+    Args:
+        exc: the error.
+        is_mongos: whether it came through mongos, where other shards may have succeeded.
+        was_resent: whether an earlier send of the command may have been executed.
+    """
+    details = getattr(exc, "details", None) or {}
+    code = code_of(exc)
+    if code is None or isinstance(exc, WriteConcernError) or details.get("error"):
+        return True
+    if isinstance(exc, WriteError | BulkWriteError | ClientBulkWriteException):
+        return is_infrastructure(exc)
+    if was_rejected(details) or code == Code.UNAUTHORIZED:
+        return was_resent
+    if code in _NOT_PRIMARY:
+        return was_resent or is_mongos
+    return is_infrastructure(exc) or details.get("codeName", "Location").startswith("Location")
