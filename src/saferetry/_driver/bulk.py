@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from bson.codec_options import CodecOptions
+from pymongo.errors import BulkWriteError, ClientBulkWriteException, OperationFailure, PyMongoError
+from pymongo.results import InsertOneResult
 
 from saferetry._driver.closures import captured, rebind
 from saferetry._driver.types import AnyCollection, Document
+from saferetry._steps import Steps
 
 Kind: TypeAlias = Literal["insert", "update", "delete"]
+_Rewrite: TypeAlias = Callable[[Document], Document]
 
 _KINDS: tuple[Kind, ...] = ("insert", "update", "delete")  # by the driver's `op_type`
 _STATEMENT_FIELDS = {"filter": "q", "updateMods": "u"}  # by their names in `bulkWrite`
@@ -44,7 +48,9 @@ class Bulk(ABC):
     def __init__(self, raw: Any, send: Callable[..., Any]) -> None:
         self._raw = raw
         self._send = send
+        self._originals = raw.ops
         self._ops = raw.ops
+        self._is_detached = False
         self._excluded: dict[int, Document] = {}  # write errors, by the index of the member
 
     @property
@@ -87,27 +93,74 @@ class Bulk(ABC):
     def send(self, *arguments: Any) -> Any:
         """Send all remaining members; takes the place of the driver's closure."""
 
+    @property
+    def outcome(self) -> dict[str, Any]:
+        """The counters of the latest send, and in `upserted` its pairs of index and `_id`."""
+        counters = {name: int(n) for name, n in self.result.items() if name.startswith("n")}
+        return {**counters, "upserted": sorted(self._upserted_ids().items())}
+
+    def run(self, send: Callable[[], Any]) -> Steps[None]:
+        """Call the driver. Write errors are not raised, but left in `write_errors`."""
+        yield send
+
+    def detach(self, copy: Callable[[Any], Any], complete: _Rewrite) -> None:
+        """Stop using the application's objects from the next `rewind` on. Idempotent.
+
+        Args:
+            copy: returns a private copy of a value.
+            complete: returns the final form of a document to insert.
+        """
+        if not self._is_detached:
+            self._ops = [
+                (kind, self._completed(kind, copy(op), complete)) for kind, op in self._ops
+            ]
+            self._raw.let = copy(self._raw.let)
+            self._raw.comment = copy(self._raw.comment)
+            self._is_detached = True
+
+    def replace_member(self, index: int, rewrite: _Rewrite) -> None:
+        """Replace a member, in the form in which it is sent, with what the function returns."""
+        kind, op = self._ops[index]
+        self._ops[index] = (kind, rewrite(op))
+
     def exclude(self, write_errors: Iterable[Document]) -> None:
         """Leave out the members with these errors from the next `rewind` on."""
         self._excluded.update({error["index"]: error for error in write_errors})
 
     def report_excluded(self) -> None:
         """Put the errors of the excluded members into the result, so the driver raises them."""
-        self.result["writeErrors"] = [self._excluded[index] for index in sorted(self._excluded)]
+        indexes = sorted(self._excluded)[: 1 if self.is_ordered else None]
+        self.result["writeErrors"] = [
+            {**self._excluded[index], "op": self._originals[index][1]} for index in indexes
+        ]
 
-    def rewind(self) -> bool:
-        """Restart from the first member, and return whether there is any member to send."""
-        end = min(self._excluded, default=self.size) if self.is_ordered else self.size
-        indexes = [index for index in range(end) if index not in self._excluded]
-        empty = {
-            name: None if name == "error" else type(value)() for name, value in self.result.items()
-        }
-        rebind(self._send, "full_result", empty)
+    def rewind(self, readmitted: int | None = None) -> bool:
+        """Restart from the first member, and return whether there is any member to send.
+
+        Args:
+            readmitted: the index of an excluded member that is sent this once.
+        """
+        excluded = self._excluded.keys() - {readmitted}
+        end = min(excluded, default=self.size) if self.is_ordered else self.size
+        indexes = [index for index in range(end) if index not in excluded]
+        rebind(self._send, "full_result", self._empty_result())
         self._raw.retrying = False
         self._raw.started_retryable_write = False
         self._raw.ops = [self._ops[index] for index in indexes]
         self._restart_with(indexes)
         return bool(indexes)
+
+    def _empty_result(self) -> dict[str, Any]:
+        result = self.result
+        return {name: None if name == "error" else type(result[name])() for name in result}
+
+    @abstractmethod
+    def _completed(self, kind: object, op: Document, complete: _Rewrite) -> Document:
+        """Return a member, with the function applied to its document if it is an insert."""
+
+    @abstractmethod
+    def _upserted_ids(self) -> dict[int, object]:
+        """Return the `_id` of each upserted document, by the index of its member."""
 
     @abstractmethod
     def _restart_with(self, indexes: list[int]) -> None:
@@ -147,12 +200,6 @@ class CollectionBulk(Bulk):
         """The write errors of the latest send."""
         return list(self.result["writeErrors"])
 
-    @property
-    def is_amid_ordered_updates(self) -> bool:
-        """Whether an earlier attempt stopped in a run of updates whose order matters."""
-        run = self._raw.current_run
-        return self.is_ordered and run is not None and _KINDS[run.op_type] == "update"
-
     def send(self, *arguments: Any) -> Any:
         """Send all remaining members."""
         # PyMongo 4.9 to 4.20 treats a bulk write that never got a connection as one in progress:
@@ -160,9 +207,11 @@ class CollectionBulk(Bulk):
         self._raw.retrying = self._raw.current_run is not None
         return self._send(*arguments)
 
-    def replace_members(self, replace: Callable[[Document], Document]) -> None:
-        """Replace each member with what the function returns for it."""
-        self._ops = [(kind, replace(member)) for kind, member in self._ops]
+    def _completed(self, kind: object, op: Document, complete: _Rewrite) -> Document:
+        return complete(op) if kind == _KINDS.index("insert") else op
+
+    def _upserted_ids(self) -> dict[int, object]:
+        return {each["index"]: each["_id"] for each in self.result["upserted"]}
 
     def _restart_with(self, indexes: list[int]) -> None:
         raw = self._raw
@@ -180,6 +229,7 @@ class ClientBulk(Bulk):
     def __init__(self, raw: Any, send: Callable[..., Any]) -> None:
         super().__init__(raw, send)
         self._full_names: list[str] = raw.namespaces
+        self._is_verbose: bool = raw.verbose_results
         self._indexes = list(range(self.size))  # of the members that the driver has
 
     @property
@@ -212,21 +262,81 @@ class ClientBulk(Bulk):
         self.result["error"] = None  # the driver would raise it even after a successful resend
         return self._send(*arguments)
 
+    @property
+    def outcome(self) -> dict[str, Any]:
+        """The totals, and each member's counters if the application asked for them."""
+        outcome = super().outcome
+        if self._is_verbose:
+            results = {**self.result["updateResults"], **self.result["deleteResults"]}
+            outcome["members"] = [
+                (each.raw_result.get("n"), each.raw_result.get("nModified"))
+                for _, each in sorted(results.items())
+            ]
+        return outcome
+
+    def run(self, send: Callable[[], Any]) -> Steps[None]:
+        """Call the driver, and raise a top-level error without its wrapper."""
+        # Only verbose results tell which `_id` the server has generated.
+        if self._is_detached and any(op.get("upsert") for _, op in self._ops):
+            self._raw.verbose_results = True
+        try:
+            yield send
+        except ClientBulkWriteException as exc:
+            if not isinstance(exc.error, PyMongoError):
+                raise
+            self.result["error"] = exc.error
+        except AttributeError as exc:
+            # PyMongo 4.17 to 4.20 reads `code` from a network error of the results cursor.
+            if not isinstance(exc.__context__, PyMongoError):
+                raise
+            self.result["error"] = exc.__context__
+        finally:
+            self._raw.verbose_results = self._is_verbose
+        if isinstance(error := self.result["error"], Mapping):
+            self.result["error"] = OperationFailure(error["errmsg"], error.get("code"), error)
+        if self.result["error"]:
+            raise self.result["error"]
+
+    def wrap(self, exc: PyMongoError) -> ClientBulkWriteException | None:
+        """Return the driver's exception for an error of the latest `run`; None for any other."""
+        details = self._empty_result()
+        if isinstance(exc, BulkWriteError) and self.write_errors:
+            details["writeErrors"] = list(map(_with_idx, exc.details["writeErrors"]))
+        elif exc is self.result["error"]:
+            details["error"] = exc
+        else:
+            return None
+        return ClientBulkWriteException(details, self._is_verbose)
+
     def report_excluded(self) -> None:
         """Report the excluded members, and give all results the application's indexes."""
+        super().report_excluded()
         result = self.result
-        result["writeErrors"] = [
-            {name: value for name, value in error.items() if name != "index"} | {"idx": index}
-            for index, error in sorted(self._excluded.items())
-        ]
+        result["writeErrors"] = list(map(_with_idx, result["writeErrors"]))
         for name in ("insertResults", "updateResults", "deleteResults"):
-            result[name] = {self._indexes[sent]: each for sent, each in result[name].items()}
+            results = result[name] if self._is_verbose else {}
+            result[name] = {self._indexes[sent]: each for sent, each in results.items()}
+        for index in result["insertResults"]:
+            inserted_id = self._originals[index][1]["document"].get("_id")
+            result["insertResults"][index] = InsertOneResult(inserted_id, acknowledged=True)
+
+    def _completed(self, kind: object, op: Document, complete: _Rewrite) -> Document:
+        return {**op, "document": complete(op["document"])} if kind == "insert" else op
+
+    def _upserted_ids(self) -> dict[int, object]:
+        results = self.result["updateResults"].items()
+        return {self._indexes[sent]: each.upserted_id for sent, each in results if each.did_upsert}
 
     def _restart_with(self, indexes: list[int]) -> None:
         self._indexes = indexes
         self._raw.namespaces = [self._full_names[index] for index in indexes]
         self._raw.total_ops = len(indexes)
         self._raw.idx_offset = 0
+
+
+def _with_idx(error: Document) -> Document:
+    """Return a write error with its member's index under the name that a client's bulk uses."""
+    return {name: error[name] for name in error if name != "index"} | {"idx": error["index"]}
 
 
 def _split(full_name: str) -> Namespace:

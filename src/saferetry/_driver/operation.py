@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 from bson.codec_options import CodecOptions
 from bson.errors import BSONError
+from pymongo.asynchronous.collection import AsyncCollection
+from pymongo.collection import Collection
+from pymongo.errors import PyMongoError
 
-from saferetry._driver.bulk import Bulk, ClientBulk, CollectionBulk
-from saferetry._driver.closures import captured
+from saferetry._driver.bulk import Bulk, ClientBulk, CollectionBulk, Namespace
+from saferetry._driver.closures import captured, rebind
 from saferetry._driver.types import AnyClient, AnyCollection, AnySession
 from saferetry._steps import Steps
 
@@ -96,8 +99,41 @@ class Operation:
         """The options with which its commands are encoded."""
         if self.bulk is not None:
             return self.bulk.codec_options
+        if aggregation := getattr(self._closure, "__self__", None):
+            owner = aggregation._target
+        elif self.uses_cursor and (query := captured(self._closure, "operation")):
+            owner = query
+        else:
+            owner = captured(self._closure, "self")
+        return getattr(owner, "codec_options", self.client.codec_options)
+
+    @property
+    def namespaces(self) -> set[Namespace]:
+        """The collections that a write targets."""
+        if self.bulk is not None:
+            return self.bulk.namespaces
         owner = captured(self._closure, "self")
-        return (self.client if owner is None else owner).codec_options
+        if isinstance(owner, Collection | AsyncCollection):
+            return {Namespace(owner.database.name, owner.name)}
+        return set()
+
+    @property
+    def is_part_of_bulk(self) -> bool:
+        """Whether it fetches further results from within `MongoClient.bulk_write`."""
+        return (
+            self.name == "getMore" and captured(self._closure, "operation").coll == "$cmd.bulkWrite"
+        )
+
+    def raise_as_driver(self, exc: PyMongoError) -> NoReturn:
+        """Raise an error with the type that the application expects from this operation."""
+        if isinstance(self.bulk, ClientBulk) and (wrapper := self.bulk.wrap(exc)):
+            raise wrapper from wrapper.error
+        raise exc
+
+    def detach_collation(self) -> None:
+        """Copy the collation, which the driver adds after an observer has seen the command."""
+        if isinstance(collation := captured(self._closure, "collation"), dict):
+            rebind(self._closure, "collation", dict(collation))
 
     def disable_exhaust(self) -> None:
         """Make an exhaust cursor request each batch: after a replay it would wait for ever."""

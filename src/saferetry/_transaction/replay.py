@@ -2,58 +2,60 @@
 
 from __future__ import annotations
 
-import pickle
-import re
 from collections import Counter
-from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import bson
+from bson.codec_options import CodecOptions
 from bson.errors import InvalidBSON, InvalidDocument
 from bson.int64 import Int64
-from pymongo.errors import BulkWriteError, PyMongoError
+from pymongo.errors import BulkWriteError, OperationFailure, PyMongoError
 
-from saferetry._driver.bulk import Bulk, CollectionBulk, Namespace
+from saferetry._driver.bulk import Bulk, Namespace
 from saferetry._driver.operation import CODEC_ERRORS, Operation
 from saferetry._driver.types import AnyClient, Command, Document
-from saferetry._error_codes import is_transient
+from saferetry._error_codes import code_of, is_transient
 from saferetry._serialization import codec_of
 from saferetry._steps import Steps
 from saferetry._transaction.base import active_scopes
-from saferetry._transaction.snapshots import pin_upserted_ids, snapshot, snapshot_command
+from saferetry._transaction.observation import (
+    Observation,
+    has_arbitrary_order,
+    may_be_from_another_shard,
+    may_have_written,
+    observe_reply,
+)
+from saferetry._transaction.rejections import Rejection, Rejections
+from saferetry._transaction.snapshots import (
+    pin_id,
+    pin_upserted_id,
+    snapshot,
+    snapshot_command,
+    with_id,
+)
+from saferetry._transaction.statement import Statement, coalesce
 
 # A larger transaction is not logged, which bounds the memory. Its handler runs again instead.
 _MAX_STATEMENTS = 10_000
 _MAX_BULK_SIZE = 100_000
 
-_REPLY_METADATA = ("opTime", "operationTime", "electionId", "$clusterTime")
-_COUNTER = re.compile(r"n($|[A-Z])")  # `n`, `nDeleted` and so on
+_MAX_REREADS = 16  # of an unsorted query, until the same shard answers first
 
 
 @dataclass(slots=True)
 class _Exchange:
-    """The commands and replies of the statement in flight."""
+    """The latest command and reply of the statement in flight."""
 
-    commands_to_replay: list[Document] = field(default_factory=list)
-    commands: list[Command] = field(default_factory=list)
-    reply_hashes: list[int] = field(default_factory=list)
+    codec: CodecOptions[Any] | None = None  # set if the command is to be copied
+    command: Document = field(default_factory=dict)  # the fields that a replay repeats
     last_reply: Document = field(default_factory=dict)
+    bulk_outcome: Document = field(default_factory=dict)  # empty until a bulk write is complete
     continued_cursor: int = 0  # the id that a `getMore` asked for
     open_cursor: int = 0  # the id in the reply
-
-
-@dataclass(slots=True)
-class _Statement:
-    """An operation that has succeeded."""
-
-    operation: Operation
-    commands: Sequence[Document]  # none for a bulk write, which builds them from its members
-    reply_hashes: list[int]
-    continued_cursor: int
-    open_cursor: int
-    scopes: frozenset[object]
-    wrote: bool
+    is_unordered: bool = False
+    observation: Observation | None = None
 
 
 class StatementLog:
@@ -62,7 +64,7 @@ class StatementLog:
     Attributes:
         needs_replay: whether the server's transaction no longer matches the log.
         can_replay: whether the log is complete.
-        write_counts: how many writes found something to write, for each of `active_scopes`.
+        write_counts: how many writes had a match or were rejected, for each of `active_scopes`.
         sent_write: whether any write was sent, even one that failed or was rolled back.
         written_namespaces: the collections that the writes have targeted.
     """
@@ -74,9 +76,12 @@ class StatementLog:
         self.sent_write = False
         self.written_namespaces: set[Namespace] = set()
         self._codec = codec_of(client)
-        self._statements: list[_Statement] = []
+        self._statements: list[Statement] = []
         self._exchange = _Exchange()
         self._cursor_ids: dict[int, int] = {}  # from the handler's id to that of the latest replay
+        self._unordered_cursors: set[int] = set()
+        self._rejections = Rejections(client)
+        self._next_position = 0
 
     @property
     def is_empty(self) -> bool:
@@ -89,122 +94,205 @@ class StatementLog:
         return self._exchange.last_reply
 
     def on_command(self, command: Command) -> None:
-        """Note a command. In a replay, first restore the content that it had originally."""
+        """Replace a command's content with a private copy; in a replay, with the original one."""
         exchange = self._exchange
-        if exchange.commands_to_replay:
-            command.update(exchange.commands_to_replay.pop(0))
+        if exchange.codec is not None and not exchange.command:
+            exchange.command = snapshot_command(command, exchange.codec)
+        command.update(exchange.command)
         if "getMore" in command:
             cursor_id: int = command["getMore"]
             exchange.continued_cursor = cursor_id
             command["getMore"] = Int64(self._cursor_ids.get(cursor_id, cursor_id))
-        exchange.commands.append(command)
 
     def on_reply(self, reply: Document) -> None:
-        """Note a reply, and a hash by which a replay can tell whether it has changed."""
+        """Note a reply, and the hashes by which a replay can tell whether it has changed."""
         exchange = self._exchange
-        cursor = reply.get("cursor", {})
         exchange.last_reply = dict(reply)
-        exchange.open_cursor = cursor.get("id", 0)
-        content = {name: reply[name] for name in sorted(reply) if name not in _REPLY_METADATA}
-        if cursor:
-            batch = cursor.get("firstBatch", cursor.get("nextBatch"))
-            content["cursor"] = [bool(exchange.open_cursor), batch]
-        try:
-            exchange.reply_hashes.append(hash(bson.encode(content, codec_options=self._codec)))
-        except CODEC_ERRORS:  # the collection has a type registry of its own
-            try:
-                exchange.reply_hashes.append(hash(pickle.dumps(content)))
-            except Exception:  # noqa: BLE001 - this reply cannot be compared
-                self.can_replay = False
+        if "errorLabels" in reply:
+            self._rejections.on_labeled_error(reply)
+        if not exchange.command:
+            return  # a bulk write is compared as a whole
+        if cursor := reply.get("cursor"):
+            exchange.open_cursor = cursor["id"]
+            exchange.is_unordered = (
+                exchange.continued_cursor in self._unordered_cursors
+                or has_arbitrary_order(exchange.command, reply)
+            )
+        exchange.observation = observe_reply(reply, self._codec, is_unordered=exchange.is_unordered)
 
-    def send(self, operation: Operation, original: Sequence[Document] = ()) -> Steps[Any]:
+    def send(self, operation: Operation) -> Steps[Any]:
         """Send an operation once and return its result.
 
-        Args:
-            operation: the operation.
-            original: in a replay, the commands that it sent the first time.
+        Raises:
+            BulkWriteError: members of a collection's or a client's bulk write were rejected.
+            PyMongoError: any other failure, without the wrapper of a client's bulk write.
         """
-        self._exchange = _Exchange(commands_to_replay=list(original))
-        self.sent_write |= not operation.is_read
-        if isinstance(operation.bulk, CollectionBulk):
-            yield from self._send_bulk(operation, operation.bulk)
-            return None
-        if operation.is_client_bulk:
-            self.can_replay = False
+        bulk = operation.bulk
+        codec = operation.codec_options
+        self._exchange = _Exchange(codec if bulk is None else None)
         if operation.is_read:
             operation.disable_exhaust()
-        return (yield operation.send)
-
-    def _send_bulk(self, operation: Operation, bulk: Bulk) -> Steps[None]:
-        if bulk.size > _MAX_BULK_SIZE:
-            self.can_replay = False
+        else:
+            self.sent_write = True
         try:
-            if bulk.rewind():
-                yield operation.send
-        except PyMongoError:
-            # An unordered bulk write continues after the write error that aborted its transaction.
-            if not bulk.result["writeErrors"]:
-                raise
-        if bulk.result["writeErrors"]:
-            raise BulkWriteError(bulk.result)  # the driver would raise it only after this call
+            if bulk is None:
+                operation.detach_collation()
+                return (yield operation.send)
+            if bulk.size > _MAX_BULK_SIZE:
+                self.can_replay = False
+            if self.can_replay:
+                bulk.detach(partial(snapshot, codec=codec), with_id)
+            yield from self._send_bulk(operation, bulk)
+        except OperationFailure as exc:
+            if not (operation.is_read or is_transient(exc, has_authenticated=True)):
+                self._note_rejection(operation, exc)
+            raise
         # It has succeeded without its rejected members, as it would outside a transaction.
         bulk.report_excluded()
-        self._exchange.last_reply = bulk.result
+        return None
+
+    def _send_bulk(
+        self, operation: Operation, bulk: Bulk, readmitted: int | None = None
+    ) -> Steps[None]:
+        try:
+            if bulk.rewind(readmitted):
+                yield from bulk.run(operation.send)
+        except (PyMongoError, *CODEC_ERRORS):
+            # An unordered bulk write continues after the write error that aborted its transaction.
+            if not bulk.write_errors:
+                raise
+        if errors := bulk.write_errors:  # the driver would raise them only after this call
+            # The first one aborts the transaction, so the others may be mere consequences.
+            cause = min(errors, key=lambda error: is_transient(_bulk_error(bulk, error)))
+            raise _bulk_error(bulk, cause)
+        self._exchange.bulk_outcome = bulk.outcome
+        self._exchange.observation = observe_reply(self._exchange.bulk_outcome, self._codec)
+
+    def _note_rejection(self, operation: Operation, exc: OperationFailure) -> None:
+        member = _rejected_member(exc)
+        if operation.bulk is None or member is not None:
+            rejection = Rejection(
+                operation=operation,
+                command=self._exchange.command,
+                member=member,
+                code=code_of(exc),
+                position=self._next_position,
+                scopes=active_scopes.get(),
+            )
+            self._rejections.add(rejection)
+            # Only the commit of a record makes the cause of the rejection majority-committed.
+            self.write_counts.update(rejection.scopes)
 
     def append(self, operation: Operation) -> None:
         """Log the operation that was just sent."""
         exchange = self._exchange
+        bulk = operation.bulk
+        reply = exchange.last_reply if bulk is None else exchange.bulk_outcome
         scopes = active_scopes.get()
-        wrote = not operation.is_read and _may_have_written(exchange.last_reply)
+        wrote = not operation.is_read and may_have_written(reply)
         if wrote:
             self.write_counts.update(scopes)
-        if operation.bulk is not None:
-            self.written_namespaces |= operation.bulk.namespaces
-        elif not operation.is_read:
-            self.written_namespaces.update(map(_namespace_of, exchange.commands))
-        if len(self._statements) >= _MAX_STATEMENTS:
+        if not operation.is_read:
+            self.written_namespaces |= operation.namespaces
+        if self._rejections.next_doubted():
+            self.needs_replay = True
+        if len(self._statements) >= _MAX_STATEMENTS or exchange.observation is None:
             self.can_replay = False
         if not self.can_replay:
             return
-        commands = []
-        if isinstance(operation.bulk, CollectionBulk):
-            operation.bulk.replace_members(snapshot)
-            members: list[Any] = [member.statement for member in operation.bulk.members]
-            pin_upserted_ids(members, exchange.last_reply)
-        elif exchange.commands:
-            commands = [snapshot_command(command) for command in exchange.commands]
-            pin_upserted_ids(commands[-1].get("updates", commands), exchange.last_reply)
-        statement = _Statement(
+        if bulk is not None:
+            for index, upserted_id in reply["upserted"]:
+                bulk.replace_member(index, partial(pin_id, upserted_id=upserted_id))
+        if exchange.is_unordered and exchange.open_cursor:
+            self._unordered_cursors.add(exchange.open_cursor)
+        statement = Statement(
             operation=operation,
-            commands=commands,
-            reply_hashes=list(exchange.reply_hashes),
+            command=pin_upserted_id(exchange.command, reply) if bulk is None else {},
+            observation=exchange.observation,
+            counters=reply if "n" in reply else {},
             continued_cursor=exchange.continued_cursor,
-            open_cursor=exchange.open_cursor if operation.is_read else 0,
+            open_cursor=exchange.open_cursor,
             scopes=scopes,
             wrote=wrote,
+            position=self._next_position,
         )
+        self._next_position += 1
         self._statements.append(statement)
 
     def replay(self) -> Steps[bool]:
-        """Send all statements again, and return whether each got the same reply as before.
+        """Send all statements again, and return whether all that the handler saw still holds.
+
+        Checking a rejection aborts the transaction, so this may set `needs_replay` again.
 
         Raises:
             PyMongoError: a transient error interrupted the replay.
         """
-        for statement in tuple(self._statements):
+        if rejection := self._rejections.next_doubted():
+            earlier = [each for each in self._statements if each.position < rejection.position]
+            if not (
+                (yield from self._repeat_all(earlier)) and (yield from self._recurs(rejection))
+            ):
+                return False
+            self._rejections.confirm(rejection)
+        elif not (yield from self._repeat_all(self._statements)):
+            return False
+        if rejection or self._rejections.next_doubted():
+            self.needs_replay = True
+        return True
+
+    def _recurs(self, rejection: Rejection) -> Steps[bool]:
+        operation = rejection.operation
+        self._exchange = _Exchange(command=rejection.command)
+        try:
+            if operation.bulk is None:
+                yield operation.send
+            else:
+                yield from self._send_bulk(operation, operation.bulk, rejection.member)
+        except (PyMongoError, *CODEC_ERRORS) as exc:
+            if is_transient(exc, has_authenticated=True):
+                raise
+            return code_of(exc) == rejection.code and _rejected_member(exc) == rejection.member
+        return False
+
+    def _repeat_all(self, statements: list[Statement]) -> Steps[bool]:
+        # An unsorted cursor may distribute the same documents differently among its batches.
+        differences: dict[int, int] = {}  # by open cursor
+        for statement in coalesce(statements):
             try:
-                yield from self.send(statement.operation, statement.commands)
+                now = yield from self._repeat(statement)
             except (PyMongoError, *CODEC_ERRORS) as exc:
                 if is_transient(exc, has_authenticated=True):
                     raise
                 return False
-            if self._exchange.reply_hashes != statement.reply_hashes:
+            before = statement.observation
+            if now is None or before is None or now.exact != before.exact:
                 return False
-            self._cursor_ids[statement.open_cursor] = self._exchange.open_cursor
-        return self.can_replay
+            difference = now.unordered - before.unordered
+            difference += differences.pop(statement.continued_cursor, 0)
+            if statement.open_cursor:
+                differences[statement.open_cursor] = difference
+                self._cursor_ids[statement.open_cursor] = self._exchange.open_cursor
+            elif difference:
+                return False
+        return self.can_replay and not any(differences.values())
+
+    def _repeat(self, statement: Statement) -> Steps[Observation | None]:
+        operation = statement.operation
+        for _ in range(_MAX_REREADS):
+            self._exchange = _Exchange(command=statement.command)
+            if operation.bulk is None:
+                yield operation.send
+            else:
+                yield from self._send_bulk(operation, operation.bulk)
+            now = self._exchange.observation
+            if not may_be_from_another_shard(statement.observation, now):
+                break
+        return now
 
     def discard(self, savepoint: object) -> None:
         """Remove a savepoint's statements, except those that advanced an older cursor."""
+        for rejection in self._rejections.discard(savepoint):
+            self.write_counts.subtract(rejection.scopes)
         statements = self._statements
         self._statements = []
         kept_cursors = set()
@@ -218,6 +306,7 @@ class StatementLog:
 
     def clear(self) -> None:
         """Remove all statements."""
+        self._rejections.clear()
         self._statements = []
         self.can_replay = True
 
@@ -225,23 +314,20 @@ class StatementLog:
         """Return whether a codec error came after a send: from a reply, or from a later batch."""
         if isinstance(exc, InvalidBSON):
             return True
-        if operation.bulk is not None or operation.is_client_bulk:
-            return bool(self._exchange.reply_hashes)
-        if isinstance(exc, InvalidDocument) or not self._exchange.commands:
+        if operation.bulk is not None:
+            return bool(self._exchange.last_reply)
+        if isinstance(exc, InvalidDocument) or not self._exchange.command:
             return False
         try:
-            bson.encode(self._exchange.commands[-1], codec_options=operation.codec_options)
+            bson.encode(self._exchange.command, codec_options=operation.codec_options)
         except CODEC_ERRORS:
             return False
         return True
 
 
-def _may_have_written(reply: Document) -> bool:
-    """Return False only if the reply to a write shows that it matched no document."""
-    fields = {**reply, **reply.get("lastErrorObject", {})}
-    counts = [value for name, value in fields.items() if _COUNTER.match(name)]
-    return any(counts) or not counts
+def _rejected_member(exc: Exception) -> int | None:
+    return exc.details["writeErrors"][0]["index"] if isinstance(exc, BulkWriteError) else None
 
 
-def _namespace_of(command: Document) -> Namespace:
-    return Namespace(command.get("$db", ""), next(iter(command.values())))
+def _bulk_error(bulk: Bulk, write_error: Document) -> BulkWriteError:
+    return BulkWriteError({**bulk.result, "writeErrors": [write_error]})

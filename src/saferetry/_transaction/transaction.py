@@ -147,7 +147,7 @@ class ServerTransaction(Transaction, StatementExecutor):
 
     def execute(self, operation: Operation) -> Steps[Any]:
         """Run an operation as a statement, after those that other threads or tasks began first."""
-        if operation.name in TRANSACTION_ENDS:
+        if operation.name in TRANSACTION_ENDS or operation.is_part_of_bulk:
             return (yield operation.send)
         if self.lifecycle.state in _CLOSED_TO_STATEMENTS:
             return (yield from self._execute_after_commit(operation))
@@ -166,6 +166,9 @@ class ServerTransaction(Transaction, StatementExecutor):
             if time.monotonic() - started > _SLOW_STATEMENT:
                 yield from self._stop_if_completed_elsewhere()
             self._refuse_if_rolled_back()
+        except PyMongoError as exc:
+            operation.raise_as_driver(exc)
+        else:
             return result
         finally:
             self._lock.release(ticket)

@@ -1,0 +1,97 @@
+"""What a handler can learn from a reply, in a form that a replay can compare."""
+
+from __future__ import annotations
+
+import pickle
+import re
+from typing import Any, NamedTuple
+
+import bson
+from bson.codec_options import CodecOptions
+
+from saferetry._driver.types import Document
+
+# Any other field counts as visible, so an unknown one can only make the handler run again.
+_METADATA = frozenset({"electionId", "operationTime", "opTime", "recoveryToken", "$clusterTime"})
+_COUNTER = re.compile(r"n($|[A-Z])")  # `n`, `nDeleted` and so on
+_ORDER_NEUTRAL_STAGES = frozenset(
+    {"$addFields", "$limit", "$lookup", "$match", "$project", "$set", "$skip", "$unset"}
+)
+
+
+class Observation(NamedTuple):
+    """Hashes of a reply.
+
+    Attributes:
+        exact: of all that a replay must reproduce as it is.
+        unordered: the sum for the documents that the server may return in any order.
+        first_id: of the first document's `_id`, if the fastest shard decides which that is.
+    """
+
+    exact: int
+    unordered: int = 0
+    first_id: int | None = None
+
+
+def observe_reply(
+    reply: Document, codec: CodecOptions[Any], *, is_unordered: bool = False
+) -> Observation | None:
+    """Return the hashes of a reply, or None if it cannot be compared."""
+    content = visible_fields(reply)
+    try:
+        if cursor := content.get("cursor"):
+            batch = cursor.get("firstBatch", cursor.get("nextBatch"))
+            if is_unordered and isinstance(batch, list):  # a raw batch is not
+                first_id = None
+                if batch and "firstBatch" in cursor and is_from_mongos(reply):
+                    first_id = _hash({"_id": batch[0].get("_id")}, codec)
+                total = sum(_hash(document, codec) for document in batch)
+                return Observation(bool(cursor["id"]), total, first_id)
+            content["cursor"] = [bool(cursor["id"]), batch]
+        return Observation(_hash(content, codec))
+    except Exception:  # noqa: BLE001 - pickling a custom type may raise anything
+        return None
+
+
+def visible_fields(reply: Document) -> dict[str, Any]:
+    """Return a reply without the fields that describe the cluster."""
+    return {name: reply[name] for name in sorted(reply) if name not in _METADATA}
+
+
+def is_from_mongos(reply: Document) -> bool:
+    """Return whether a reply within a transaction comes from a sharded cluster."""
+    return "recoveryToken" in reply
+
+
+def has_arbitrary_order(command: Document, reply: Document) -> bool:
+    """Return whether a query is known to return the same data in varying order."""
+    if "aggregate" in command:
+        for stage in reversed(command["pipeline"]):
+            if not _ORDER_NEUTRAL_STAGES.issuperset(stage):
+                return "$group" in stage
+    elif "find" not in command or command.get("sort"):
+        return False
+    return is_from_mongos(reply) and "$near" not in repr(command.get("filter"))
+
+
+def may_be_from_another_shard(before: Observation | None, now: Observation | None) -> bool:
+    """Return whether two first batches may differ only because another shard answered first."""
+    if before is None or now is None or None in (before.first_id, now.first_id):
+        return False
+    return before.first_id != now.first_id and before.unordered != now.unordered
+
+
+def may_have_written(reply: Document) -> bool:
+    """Return False only if the reply to a write shows that it matched no document."""
+    if reply.get("n"):
+        return True
+    fields = {**reply, **reply.get("lastErrorObject", {})}
+    counts = [value for name, value in fields.items() if _COUNTER.match(name)]
+    return any(counts) or not counts
+
+
+def _hash(document: Document, codec: CodecOptions[Any]) -> int:
+    try:
+        return hash(bson.encode(document, codec_options=codec))
+    except Exception:  # noqa: BLE001 - a type decoder has returned a custom type
+        return hash(pickle.dumps(document))
