@@ -1,0 +1,1 @@
+"""Compares generated writes through saferetry with the same writes through plain PyMongo."""
