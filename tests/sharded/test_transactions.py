@@ -128,7 +128,7 @@ async def test_one_connection_is_enough_behind_a_load_balancer(
     service, stock, load_balanced_uri, monkeypatch
 ):
     monkeypatch.setattr("saferetry._transaction.transaction._SLOW_STATEMENT", 0)
-    reconnect(service, load_balanced_uri, maxPoolSize=1)
+    reconnect(service, load_balanced_uri.replace("/?", f"/{service.plain_db.name}?"), maxPoolSize=1)
 
     @service.once()
     async def handle(key):

@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import anyio
@@ -82,11 +83,17 @@ async def test_call_cancelled_at_any_command_and_repeated_takes_effect_once(serv
         await service.insert(f"{key}/2")
 
     await handle(1)
+    loop = asyncio.get_running_loop()
     # Record lookup, two inserts, record insert and commit.
     for command_index in range(5):
-        service.proxy.arm(mode="delay_reply", skip=command_index, delay=0.2)
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(handle(2), 0.1)
+            async with asyncio.timeout(None) as timeout:
+                # Expire a little later, when the driver is waiting for the reply.
+                expire = partial(
+                    loop.call_soon_threadsafe, loop.call_later, 0.02, timeout.reschedule, 0
+                )
+                service.proxy.arm(mode="drop_reply", skip=command_index, on_hit=expire)
+                await handle(2)
     await handle(2)
     assert service.stored() == ["1/1", "1/2", "2/1", "2/2"]
 

@@ -3,7 +3,7 @@
 from contextlib import ExitStack
 
 import pytest
-from pymongo.errors import OperationFailure, WTimeoutError
+from pymongo.errors import OperationFailure
 
 from tests.support import fail_command
 from tests.support.driving import done
@@ -82,11 +82,6 @@ async def test_write_concern_timeout_duplicates_no_write(service):
             times=1,
             writeConcernError=late,
         ):
-            # Real servers report no write concern error for a statement in a transaction. It fails
-            # the call and leaves no partial writes.
-            if command == "update":
-                with pytest.raises(WTimeoutError):
-                    await done(handle(command))
-        await done(handle(command))
+            await done(handle(command))
         assert service.stored("n", "totals") == [2 + number]
-        assert service.runs == 2 + 2 * number
+        assert service.runs == 2 + number

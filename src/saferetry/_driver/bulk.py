@@ -134,15 +134,10 @@ class Bulk(ABC):
             {**self._excluded[index], "op": self._originals[index][1]} for index in indexes
         ]
 
-    def rewind(self, readmitted: int | None = None) -> bool:
-        """Restart from the first member, and return whether there is any member to send.
-
-        Args:
-            readmitted: the index of an excluded member that is sent this once.
-        """
-        excluded = self._excluded.keys() - {readmitted}
-        end = min(excluded, default=self.size) if self.is_ordered else self.size
-        indexes = [index for index in range(end) if index not in excluded]
+    def rewind(self) -> bool:
+        """Restart from the first member, and return whether there is any member to send."""
+        end = min(self._excluded, default=self.size) if self.is_ordered else self.size
+        indexes = [index for index in range(end) if index not in self._excluded]
         rebind(self._send, "full_result", self._empty_result())
         self._raw.retrying = False
         self._raw.started_retryable_write = False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from bson import ObjectId
 from pymongo.server_description import ServerDescription
 
 from saferetry._driver.types import Address, AnyClient
@@ -25,6 +26,14 @@ def may_be_sharded(client: AnyClient) -> bool:
         return False
     types = {server.server_type_name for server in servers_of(client)}
     return bool(types) and types <= {"Mongos", "LoadBalancer", "Unknown"}
+
+
+def election_id_of(client: AnyClient) -> ObjectId | None:
+    """Return the id of the newest election that a replica set's client has heard of."""
+    if election_id := client.topology_description.max_election_id:
+        return election_id
+    # The driver does not track it for a direct connection.
+    return next((server.election_id for server in servers_of(client)), None)
 
 
 def is_standalone(client: AnyClient) -> bool:

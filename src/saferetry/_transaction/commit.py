@@ -35,7 +35,7 @@ class Committer:
         started = time.monotonic()
         for attempt in count(1):
             try:
-                yield from self._sender.replay_if_needed()
+                yield from self._sender.prepare_commit()
                 yield self._session.commit_transaction
             except PyMongoError as exc:
                 if self._needs_collections(exc):

@@ -1,96 +1,64 @@
-"""The writes that the server has rejected, and whether those rejections can still be trusted.
+"""Keeps a handler from building on an error whose cause a failover rolls back.
 
-A handler that catches a duplicate key error has learned that a document exists. That document may
-not be majority-committed, so a failover can roll it back. A replay omits the rejected write and
-would not notice.
+A caught duplicate key is a read: it says that the document exists. The replay omits the rejected
+statement, so it would not notice that the document is gone, and the insert would be lost.
 """
 
 from __future__ import annotations
 
-import logging
-from dataclasses import dataclass
+from collections.abc import Hashable
+from functools import partial
 
-from bson import ObjectId
+from pymongo.read_concern import ReadConcern
+from pymongo.read_preferences import ReadPreference
 
+from saferetry._driver.connection import Connection
 from saferetry._driver.operation import Operation
-from saferetry._driver.types import AnyClient, Document
-from saferetry._error_codes import Code
-
-_log = logging.getLogger("saferetry")
-_WARN_AT = 20
-
-
-@dataclass(frozen=True, slots=True)
-class Rejection:
-    """A write, or a member of a bulk write, that got a permanent error."""
-
-    operation: Operation
-    command: Document
-    member: int | None
-    code: int | None
-    position: int  # that of the next logged statement
-    scopes: frozenset[object]
+from saferetry._driver.timeouts import independent_timeout
+from saferetry._driver.topology import election_id_of
+from saferetry._driver.types import AnyClient
+from saferetry._steps import Steps
 
 
-class Rejections:
-    """The rejections of one transaction."""
+class RejectionGuard:
+    """Tracks under which primary a transaction's statements were rejected.
+
+    On a replica set, a majority commit under the same primary makes the cause durable too. mongos
+    hides elections, so there a rejection counts only if it recurs after `wait_until_durable`.
+
+    Attributes:
+        is_sharded: whether the transaction runs through a mongos.
+    """
 
     def __init__(self, client: AnyClient) -> None:
+        self.is_sharded = False
         self._client = client
-        self._trusted: list[Rejection] = []
-        self._doubted: list[Rejection] = []
-        self._election_id: ObjectId | None = None  # mongos has none
-        self._count = 0
+        self._primary: Hashable = None
+        self._rejected_by: set[Hashable] = set()
 
-    def add(self, rejection: Rejection) -> None:
-        """Note a rejection, and warn once if there are many."""
-        self._check_for_election()
-        self._trusted.append(rejection)
-        self._count += 1
-        if self._count == _WARN_AT:
-            _log.warning(
-                "the server has rejected %d writes of one call, and each rejection replays the "
-                "call's transaction. Instead of catching duplicate keys, use an upsert: "
-                'update_one(filter, {"$setOnInsert": document}, upsert=True)',
-                self._count,
+    @property
+    def may_be_rolled_back(self) -> bool:
+        """Whether the primary has changed since a rejection."""
+        return bool(self._rejected_by - {self._primary})
+
+    def on_transaction_start(self, connection: Connection) -> None:
+        """Note the primary. A transaction does not survive an election."""
+        self.is_sharded = connection.is_mongos
+        if not self.is_sharded:
+            self._primary = (connection.address, election_id_of(self._client))
+
+    def on_rejection(self) -> None:
+        """Note that the handler has seen something that the replay will not repeat."""
+        if self._primary is not None:
+            self._rejected_by.add(self._primary)
+
+    def wait_until_durable(self, operation: Operation, seconds: float) -> Steps[None]:
+        """Wait until the shards of a write's collections have majority-committed what they hold."""
+        for database, name in operation.namespaces:
+            collection = self._client.get_database(database).get_collection(
+                name,
+                read_concern=ReadConcern("linearizable"),
+                read_preference=ReadPreference.PRIMARY,
             )
-
-    def on_labeled_error(self, reply: Document) -> None:
-        """Note a transient error, which is all that mongos shows of a shard's failover."""
-        is_suspect = self._election_id is None and reply.get("code") != Code.WRITE_CONFLICT
-        if is_suspect and not self._doubted:
-            self._doubt_all()
-
-    def next_doubted(self) -> Rejection | None:
-        """Return a rejection that may come from a former primary."""
-        if self._trusted:
-            self._check_for_election()
-        return self._doubted[0] if self._doubted else None
-
-    def confirm(self, rejection: Rejection) -> None:
-        """Trust a rejection again, because the server has repeated it."""
-        self._check_for_election()
-        self._doubted = [other for other in self._doubted if other is not rejection]
-        self._trusted.append(rejection)
-
-    def discard(self, savepoint: object) -> list[Rejection]:
-        """Remove and return the rejections within a savepoint."""
-        removed = [each for each in self._trusted + self._doubted if savepoint in each.scopes]
-        self._trusted = [each for each in self._trusted if savepoint not in each.scopes]
-        self._doubted = [each for each in self._doubted if savepoint not in each.scopes]
-        return removed
-
-    def clear(self) -> None:
-        """Forget all rejections."""
-        self._trusted = []
-        self._doubted = []
-
-    def _check_for_election(self) -> None:
-        for server in self._client.topology_description.server_descriptions().values():
-            if server.election_id not in (None, self._election_id):
-                self._election_id = server.election_id
-                self._doubt_all()
-
-    def _doubt_all(self) -> None:
-        self._doubted += self._trusted
-        self._trusted = []
+            with independent_timeout(seconds, at_least=0.001):
+                yield partial(collection.find_one, {}, {"_id": True})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,7 +17,7 @@ from pymongo.errors import BulkWriteError, OperationFailure, PyMongoError
 from saferetry._driver.bulk import Bulk, Namespace
 from saferetry._driver.operation import CODEC_ERRORS, Operation
 from saferetry._driver.types import AnyClient, Command, Document
-from saferetry._error_codes import code_of, is_transient
+from saferetry._error_codes import is_transient
 from saferetry._serialization import codec_of
 from saferetry._steps import Steps
 from saferetry._transaction.base import active_scopes
@@ -27,7 +28,6 @@ from saferetry._transaction.observation import (
     may_have_written,
     observe_reply,
 )
-from saferetry._transaction.rejections import Rejection, Rejections
 from saferetry._transaction.snapshots import (
     pin_id,
     pin_upserted_id,
@@ -37,10 +37,13 @@ from saferetry._transaction.snapshots import (
 )
 from saferetry._transaction.statement import Statement, coalesce
 
+_log = logging.getLogger("saferetry")
+
 # A larger transaction is not logged, which bounds the memory. Its handler runs again instead.
 _MAX_STATEMENTS = 10_000
 _MAX_BULK_SIZE = 100_000
 
+_WARN_AT_REJECTIONS = 20
 _MAX_REREADS = 16  # of an unsorted query, until the same shard answers first
 
 
@@ -80,8 +83,7 @@ class StatementLog:
         self._exchange = _Exchange()
         self._cursor_ids: dict[int, int] = {}  # from the handler's id to that of the latest replay
         self._unordered_cursors: set[int] = set()
-        self._rejections = Rejections(client)
-        self._next_position = 0
+        self._rejected_scopes: list[frozenset[object]] = []  # of each rejected write
 
     @property
     def is_empty(self) -> bool:
@@ -108,8 +110,6 @@ class StatementLog:
         """Note a reply, and the hashes by which a replay can tell whether it has changed."""
         exchange = self._exchange
         exchange.last_reply = dict(reply)
-        if "errorLabels" in reply:
-            self._rejections.on_labeled_error(reply)
         if not exchange.command:
             return  # a bulk write is compared as a whole
         if cursor := reply.get("cursor"):
@@ -145,17 +145,15 @@ class StatementLog:
             yield from self._send_bulk(operation, bulk)
         except OperationFailure as exc:
             if not (operation.is_read or is_transient(exc, has_authenticated=True)):
-                self._note_rejection(operation, exc)
+                self._note_rejection()
             raise
         # It has succeeded without its rejected members, as it would outside a transaction.
         bulk.report_excluded()
         return None
 
-    def _send_bulk(
-        self, operation: Operation, bulk: Bulk, readmitted: int | None = None
-    ) -> Steps[None]:
+    def _send_bulk(self, operation: Operation, bulk: Bulk) -> Steps[None]:
         try:
-            if bulk.rewind(readmitted):
+            if bulk.rewind():
                 yield from bulk.run(operation.send)
         except (PyMongoError, *CODEC_ERRORS):
             # An unordered bulk write continues after the write error that aborted its transaction.
@@ -168,20 +166,18 @@ class StatementLog:
         self._exchange.bulk_outcome = bulk.outcome
         self._exchange.observation = observe_reply(self._exchange.bulk_outcome, self._codec)
 
-    def _note_rejection(self, operation: Operation, exc: OperationFailure) -> None:
-        member = _rejected_member(exc)
-        if operation.bulk is None or member is not None:
-            rejection = Rejection(
-                operation=operation,
-                command=self._exchange.command,
-                member=member,
-                code=code_of(exc),
-                position=self._next_position,
-                scopes=active_scopes.get(),
+    def _note_rejection(self) -> None:
+        """Count a rejected write as a write: its call must not run again and then succeed."""
+        scopes = active_scopes.get()
+        self.write_counts.update(scopes)
+        self._rejected_scopes.append(scopes)
+        if len(self._rejected_scopes) == _WARN_AT_REJECTIONS:
+            _log.warning(
+                "the server has rejected %d writes of one call, and each rejection replays the "
+                "call's transaction. Instead of catching duplicate keys, use an upsert: "
+                'update_one(filter, {"$setOnInsert": document}, upsert=True)',
+                _WARN_AT_REJECTIONS,
             )
-            self._rejections.add(rejection)
-            # Only the commit of a record makes the cause of the rejection majority-committed.
-            self.write_counts.update(rejection.scopes)
 
     def append(self, operation: Operation) -> None:
         """Log the operation that was just sent."""
@@ -194,8 +190,6 @@ class StatementLog:
             self.write_counts.update(scopes)
         if not operation.is_read:
             self.written_namespaces |= operation.namespaces
-        if self._rejections.next_doubted():
-            self.needs_replay = True
         if len(self._statements) >= _MAX_STATEMENTS or exchange.observation is None:
             self.can_replay = False
         if not self.can_replay:
@@ -214,50 +208,18 @@ class StatementLog:
             open_cursor=exchange.open_cursor,
             scopes=scopes,
             wrote=wrote,
-            position=self._next_position,
         )
-        self._next_position += 1
         self._statements.append(statement)
 
     def replay(self) -> Steps[bool]:
         """Send all statements again, and return whether all that the handler saw still holds.
 
-        Checking a rejection aborts the transaction, so this may set `needs_replay` again.
-
         Raises:
             PyMongoError: a transient error interrupted the replay.
         """
-        if rejection := self._rejections.next_doubted():
-            earlier = [each for each in self._statements if each.position < rejection.position]
-            if not (
-                (yield from self._repeat_all(earlier)) and (yield from self._recurs(rejection))
-            ):
-                return False
-            self._rejections.confirm(rejection)
-        elif not (yield from self._repeat_all(self._statements)):
-            return False
-        if rejection or self._rejections.next_doubted():
-            self.needs_replay = True
-        return True
-
-    def _recurs(self, rejection: Rejection) -> Steps[bool]:
-        operation = rejection.operation
-        self._exchange = _Exchange(command=rejection.command)
-        try:
-            if operation.bulk is None:
-                yield operation.send
-            else:
-                yield from self._send_bulk(operation, operation.bulk, rejection.member)
-        except (PyMongoError, *CODEC_ERRORS) as exc:
-            if is_transient(exc, has_authenticated=True):
-                raise
-            return code_of(exc) == rejection.code and _rejected_member(exc) == rejection.member
-        return False
-
-    def _repeat_all(self, statements: list[Statement]) -> Steps[bool]:
         # An unsorted cursor may distribute the same documents differently among its batches.
         differences: dict[int, int] = {}  # by open cursor
-        for statement in coalesce(statements):
+        for statement in coalesce(self._statements):
             try:
                 now = yield from self._repeat(statement)
             except (PyMongoError, *CODEC_ERRORS) as exc:
@@ -291,8 +253,10 @@ class StatementLog:
 
     def discard(self, savepoint: object) -> None:
         """Remove a savepoint's statements, except those that advanced an older cursor."""
-        for rejection in self._rejections.discard(savepoint):
-            self.write_counts.subtract(rejection.scopes)
+        for index, scopes in enumerate(self._rejected_scopes):
+            if savepoint in scopes:
+                self.write_counts.subtract(scopes)
+                self._rejected_scopes[index] = frozenset()
         statements = self._statements
         self._statements = []
         kept_cursors = set()
@@ -306,7 +270,6 @@ class StatementLog:
 
     def clear(self) -> None:
         """Remove all statements."""
-        self._rejections.clear()
         self._statements = []
         self.can_replay = True
 
@@ -323,10 +286,6 @@ class StatementLog:
         except CODEC_ERRORS:
             return False
         return True
-
-
-def _rejected_member(exc: Exception) -> int | None:
-    return exc.details["writeErrors"][0]["index"] if isinstance(exc, BulkWriteError) else None
 
 
 def _bulk_error(bulk: Bulk, write_error: Document) -> BulkWriteError:

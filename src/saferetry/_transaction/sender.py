@@ -37,6 +37,7 @@ from saferetry._steps import Sleep, Steps, backoff
 from saferetry._transaction.base import HANDLER_HAS_ENDED
 from saferetry._transaction.budget import RetryBudget
 from saferetry._transaction.cleanup import SessionCleanup
+from saferetry._transaction.rejections import RejectionGuard
 from saferetry._transaction.replay import StatementLog
 from saferetry._transaction.state import Lifecycle
 from saferetry.errors import RefusedInRecordError
@@ -80,6 +81,7 @@ class StatementSender(CommandObserver):
         self._max_time_ms = int(MAX_TIME_RATIO * (self._socket_timeout or 0) * 1000)
         self._has_users_max_time = False
         self._cleanup = SessionCleanup(session)
+        self._rejections = RejectionGuard(session.client)
         observe(session, self)
 
     def send(self, operation: Operation) -> Steps[Any]:
@@ -89,8 +91,7 @@ class StatementSender(CommandObserver):
         for attempt in count(1):
             try:
                 with self._budget.statement_timeout(self._socket_timeout):
-                    yield from self.replay_if_needed()
-                    result = yield from self._log.send(operation)
+                    result = yield from self._send_and_confirm(operation)
             except CODEC_ERRORS as exc:
                 if self._log.was_sent(operation, exc):
                     self._log.append(operation)
@@ -106,6 +107,27 @@ class StatementSender(CommandObserver):
             else:
                 self._log.append(operation)
                 return result
+
+    def _send_and_confirm(self, operation: Operation) -> Steps[Any]:
+        """Send a statement; through mongos, repeat a rejected write once its cause is durable."""
+        yield from self._replay_if_needed()
+        try:
+            return (yield from self._log.send(operation))
+        except OperationFailure as exc:
+            is_rejected_write = not (operation.is_read or is_infrastructure(exc))
+            if not (is_rejected_write and self._rejections.is_sharded and self._log.can_replay):
+                raise
+            self.schedule_replay(exc)
+        yield from self.suspend()
+        yield from self._rejections.wait_until_durable(operation, self._budget.seconds)
+        yield from self._replay_if_needed()
+        return (yield from self._log.send(operation))
+
+    def prepare_commit(self) -> Steps[None]:
+        """Replay if necessary, and raise `AttemptAborted` if what the handler saw may be gone."""
+        yield from self._replay_if_needed()
+        if self._rejections.may_be_rolled_back:
+            self._rerun_handler()
 
     def back_off(self, exc: BaseException, attempt: int, started: float) -> Steps[None]:
         """Wait before a replay, and run the reaper if the first attempt was long ago.
@@ -147,6 +169,8 @@ class StatementSender(CommandObserver):
         """Make the next statement or the commit restart the transaction."""
         self._log.needs_replay = True
         self.last_error = error
+        if not is_transient(error, has_authenticated=True):
+            self._rejections.on_rejection()
 
     def is_permanent(self, exc: BaseException) -> bool:
         """Return whether the latest command would get this error again."""
@@ -164,6 +188,7 @@ class StatementSender(CommandObserver):
         if name in TRANSACTION_ENDS:
             return
         if "startTransaction" in command:
+            self._rejections.on_transaction_start(connection)
             # A handler that was reaped for being slow gets enough time in its next transaction.
             self._tag.allowance = int(2 * budget.longest_transaction)
             command["readConcern"]["afterClusterTime"] = self._tag.encode()
@@ -181,7 +206,7 @@ class StatementSender(CommandObserver):
         self._cleanup.on_reply()
         self._log.on_reply(reply)
 
-    def replay_if_needed(self) -> Steps[None]:
+    def _replay_if_needed(self) -> Steps[None]:
         """Make sure that the server's transaction contains all statements so far."""
         while not self._lifecycle.has_ended:
             if not self._log.needs_replay:
@@ -191,14 +216,17 @@ class StatementSender(CommandObserver):
                 break
             self._log.needs_replay = False
             if not (yield from self._log.replay()):
-                self._budget.extend()  # whoever changed the data is making progress
-                error = self.last_error or OperationFailure(
-                    "the data that the handler read has changed", Code.NO_SUCH_TRANSACTION.value
-                )
-                self._lifecycle.doom(error, retry=True)
-                self._lifecycle.interrupt_if_doomed()
+                self._rerun_handler()
                 self._log.clear()
         raise RefusedInRecordError(HANDLER_HAS_ENDED)
+
+    def _rerun_handler(self) -> None:
+        self._budget.extend()  # whoever changed the data is making progress
+        error = self.last_error or OperationFailure(
+            "the data that the handler read has changed", Code.NO_SUCH_TRANSACTION.value
+        )
+        self._lifecycle.doom(error, retry=True)
+        self._lifecycle.interrupt_if_doomed()
 
     def _restart(self) -> Steps[None]:
         """Leave the current transaction, aborting it if a replay might not supersede it."""

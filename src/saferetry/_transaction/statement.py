@@ -34,7 +34,6 @@ class Statement:
     open_cursor: int
     scopes: frozenset[object]
     wrote: bool
-    position: int  # grows with each statement, and is kept when others are discarded
 
     @cached_property
     def single_write(self) -> _SingleWrite | None:
