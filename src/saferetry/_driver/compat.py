@@ -2,26 +2,67 @@
 
 from __future__ import annotations
 
+import inspect
 import pkgutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from types import CodeType
 
 import pymongo
 
 from saferetry.errors import DriverMismatchError
 
-# `{}` stands for the class prefix of the sync or the async API.
+_BULK_FIELDS = "ops ordered let comment retrying started_retryable_write"
+
+# Attributes of modules, classes and instances. `{}` stands for the class prefix of the async API.
 _BACKEND_NAMES = {
-    "mongo_client:{}MongoClient": "_retry_internal _start_session _get_bound_session",
-    "mongo_client:_ClientConnectionRetryable": "run _get_server",
+    "mongo_client:{}MongoClient": (
+        "_retry_internal _start_session _get_bound_session _return_server_session "
+        "_send_cluster_time _process_response _init_kwargs _loop"
+    ),
+    "mongo_client:_ClientConnectionRetryable": (
+        "run _get_server _client _session _bulk _func _is_read _retryable _retrying "
+        "_attempt_number _last_error"
+    ),
     "mongo_client:_EmptyServerSession": "dirty mark_dirty",
     "client_session:{}ClientSession": (
-        "_apply_to _materialize _process_response _start_retryable_write"
+        "_apply_to _materialize _process_response _start_retryable_write _unpin "
+        "_implicit _server_session _transaction"
+    ),
+    "client_session:_Transaction": "set_starting reset conn_mgr",
+    "aggregation:_AggregationCommand": "_target",
+    "bulk:_{}Bulk": f"{_BULK_FIELDS} collection current_run next_run gen_ordered gen_unordered",
+    "client_bulk:_{}ClientBulk": (
+        f"{_BULK_FIELDS} client namespaces idx_offset total_ops verbose_results"
+    ),
+    "pool:{}Connection": (
+        "command close_conn address closed is_repl is_mongos service_id supports_sessions "
+        "max_wire_version max_message_size max_write_batch_size"
     ),
 }
 _SHARED_NAMES = {
     "helpers_shared": "_RETRYABLE_ERROR_CODES",
     "_csot": "get_timeout remaining DEADLINE",
     "common:BaseObject": "_write_concern_for _read_preference_for",
+    "bulk_shared:_Run": "ops op_type index_map idx_offset",
+    "message:_Query": "exhaust codec_options",
+    "message:_GetMore": "exhaust codec_options coll",
+}
+
+# The variables that the closure inside each method captures.
+_CELLS = {
+    "mongo_client:{}MongoClient._run_operation": "operation",
+    "collection:{}Collection._insert_one": "self",
+    "collection:{}Collection._update_retryable": "self collation",
+    "collection:{}Collection._delete_retryable": "self collation",
+    "collection:{}Collection._find_and_modify": "self collation",
+    "bulk:_{}Bulk.execute_command": "generator full_result",
+    "client_bulk:_{}ClientBulk.execute_command": "full_result",
+}
+_PARAMETERS = {
+    "mongo_client:{}MongoClient._retry_internal": (
+        "func session bulk operation is_read retryable is_run_command is_aggregate_write"
+    ),
+    "pool:{}Connection.command": "codec_options session client retryable_write",
 }
 
 
@@ -31,13 +72,21 @@ def check_driver() -> None:
     Raises:
         DriverMismatchError: a name is missing. The message gives it and the driver's version.
     """
+    checks = (
+        (_SHARED_NAMES.items(), _has_attribute),
+        (_for_both_apis(_BACKEND_NAMES), _has_attribute),
+        (_for_both_apis(_CELLS), _has_cell),
+        (_for_both_apis(_PARAMETERS), _has_parameter),
+    )
     missing = []
-    for path, names in _required_names():
-        try:
-            owner = pkgutil.resolve_name(f"pymongo.{path}")
-        except (ImportError, AttributeError):
-            owner = None
-        missing += [f"{path}.{name}" for name in names.split() if not hasattr(owner, name)]
+    for table, has in checks:
+        for path, names in table:
+            try:
+                owner = pkgutil.resolve_name(f"pymongo.{path}")
+            except (ImportError, AttributeError):
+                missing.append(path)
+            else:
+                missing += [f"{path}.{name}" for name in names.split() if not has(owner, name)]
     if missing:
         raise DriverMismatchError(
             f"PyMongo {pymongo.version} lacks {', '.join(missing)}, which saferetry needs: "
@@ -45,8 +94,33 @@ def check_driver() -> None:
         )
 
 
-def _required_names() -> Iterator[tuple[str, str]]:
-    for path, names in _BACKEND_NAMES.items():
+def _for_both_apis(table: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    for path, names in table.items():
         yield f"synchronous.{path.format('')}", names
         yield f"asynchronous.{path.format('Async')}", names
-    yield from _SHARED_NAMES.items()
+
+
+def _has_attribute(owner: object, name: str) -> bool:
+    """Look for an instance attribute in the methods' code, since there is no instance yet."""
+    members = (each for base in getattr(owner, "__mro__", ()) for each in vars(base).values())
+    return hasattr(owner, name) or any(
+        name in code.co_names for code in map(_driver_code, members) if code is not None
+    )
+
+
+def _has_cell(method: object, name: str) -> bool:
+    code = _driver_code(method)
+    return code is None or name in code.co_cellvars
+
+
+def _has_parameter(method: object, name: str) -> bool:
+    code = _driver_code(method)
+    return code is None or name in code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
+
+
+def _driver_code(method: object) -> CodeType | None:
+    """Return a method's code, or None if it is hidden, for example by a tracing library's patch."""
+    function = inspect.unwrap(method) if callable(method) else None
+    if inspect.isfunction(function) and function.__module__.startswith("pymongo."):
+        return function.__code__
+    return None
