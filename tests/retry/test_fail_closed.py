@@ -75,3 +75,8 @@ async def test_rejected_resend_does_not_hide_the_unknown_outcome(store: Store) -
             with pytest.raises(error, match="may have taken effect"):
                 await done(orders.bulk_write([UpdateOne({"_id": 1}, INCREMENT)] * requests))
     assert store.values() == [0, 3, 0]
+
+
+async def test_rejected_batch_does_not_hide_the_earlier_ones(store: Store) -> None:
+    with store.fail("delete", errorCode=13), pytest.raises(OperationFailure, match="in part"):
+        await done(store.orders().bulk_write([InsertOne({}), DeleteOne({})]))

@@ -9,6 +9,8 @@ from typing import Any, NoReturn, cast
 
 import pymongo
 from pymongo.errors import (
+    BulkWriteError,
+    ClientBulkWriteException,
     ConnectionFailure,
     NetworkTimeout,
     PyMongoError,
@@ -33,7 +35,12 @@ from saferetry._error_codes import (
 from saferetry._retry.client_state import ClientState
 from saferetry._retry.max_time import max_time_ms
 from saferetry._retry.multi_write import MultiWrite, multi_write_of
-from saferetry._retry.outcome import is_shard_failure, may_have_been_applied, was_rejected
+from saferetry._retry.outcome import (
+    has_written,
+    is_shard_failure,
+    may_have_been_applied,
+    was_rejected,
+)
 from saferetry._retry.reaper import reap_abandoned
 from saferetry._steps import Sleep, Steps, backoff
 from saferetry.errors import RetryRefusedError
@@ -255,17 +262,18 @@ class RetryLoop(CommandObserver):
         """Return whether a write may have been applied, and then guard a multi-document one."""
         if self._operation.is_read or self._txn_number is None:
             return False
-        is_counted = self._attempt.was_sent and not was_rejected(
-            getattr(exc, "details", None) or {}
-        )
-        was_resent = self._attempt.executions > (1 if is_counted else 0)
+        reply = getattr(exc, "details", None) or {}
+        latest_executions = 1 if self._attempt.was_sent and not was_rejected(reply) else 0
+        was_resent = self._attempt.executions > latest_executions
         if may_have_been_applied(exc, is_mongos=self._is_mongos, was_resent=was_resent):
             if self._multi_write:
                 self._multi_write.remember()
             return True
         if self._multi_write:
             return (yield from self._multi_write.remember_if_partly_applied(exc))
-        return False
+        bulk = self._operation.bulk
+        lists_results = isinstance(exc, BulkWriteError | ClientBulkWriteException)
+        return bulk is not None and has_written(bulk) and not lists_results
 
     def _decline_resend(self, reason: UnsafeResendError) -> NoReturn:
         """Raise the error that the resend was meant to overcome."""

@@ -25,12 +25,12 @@ from saferetry._driver.operation import Operation
 from saferetry._driver.resend import members_of
 from saferetry._driver.types import Command, Document
 from saferetry._error_codes import is_infrastructure
+from saferetry._retry.outcome import has_written
 from saferetry._retry.write_analysis import is_multi, non_idempotent_digest
 from saferetry._steps import Steps, current_task
 from saferetry.errors import RetryRefusedError
 
 REFUSAL_WINDOW = 60.0  # seconds; an application's retry loop comes back sooner
-_EFFECT_COUNTERS = ("nInserted", "nUpserted", "nModified", "nRemoved", "nDeleted")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -124,7 +124,7 @@ class MultiWrite:
             return False
         failed = self._members if isinstance(exc, WriteError) else []
         if (bulk := self._operation.bulk) is not None:
-            if bulk.result["writeConcernErrors"] or any(map(bulk.result.get, _EFFECT_COUNTERS)):
+            if has_written(bulk):
                 return True
             failed = [self._members[error["index"]] for error in bulk.write_errors]
         for member in filter(is_multi, failed):

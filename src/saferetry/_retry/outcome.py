@@ -10,6 +10,7 @@ from pymongo.errors import (
     WriteError,
 )
 
+from saferetry._driver.bulk import Bulk
 from saferetry._driver.types import Document
 from saferetry._error_codes import (
     OVERLOADED_LABEL,
@@ -20,6 +21,7 @@ from saferetry._error_codes import (
     is_transient,
 )
 
+_EFFECT_COUNTERS = ("nInserted", "nUpserted", "nModified", "nRemoved", "nDeleted")
 _NOT_PRIMARY = {Code.NOT_WRITABLE_PRIMARY, Code.NOT_PRIMARY_NO_SECONDARY_OK}
 
 # Transient, but somebody has asked for the operation to end, or its `txnNumber` is superseded.
@@ -37,6 +39,11 @@ def was_rejected(reply: Document) -> bool:
     return "NoWritesPerformed" in labels or (
         OVERLOADED_LABEL in labels and "RetryableError" in labels
     )
+
+
+def has_written(bulk: Bulk) -> bool:
+    """Return whether the replies to a bulk write have reported any change so far."""
+    return bool(bulk.result["writeConcernErrors"]) or any(map(bulk.result.get, _EFFECT_COUNTERS))
 
 
 def is_shard_failure(exc: PyMongoError) -> bool:
