@@ -29,6 +29,7 @@ _BACKEND_NAMES = {
         "_implicit _server_session _transaction"
     ),
     "client_session:_Transaction": "set_starting reset conn_mgr",
+    "cursor_base:_ConnectionManager": "conn",
     "aggregation:_AggregationCommand": "_target",
     "bulk:_{}Bulk": f"{_BULK_FIELDS} collection current_run next_run gen_ordered gen_unordered",
     "client_bulk:_{}ClientBulk": (
