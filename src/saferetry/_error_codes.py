@@ -311,6 +311,33 @@ def is_infrastructure(exc: BaseException | None) -> bool:
     )
 
 
+def infrastructure_cause(
+    exc: BaseException, *, unrelated: BaseException | None = None
+) -> BaseException | None:
+    """Return the infrastructure error behind a handler's exception, if there is one.
+
+    ODMs and task groups wrap the driver's errors, so this follows what a traceback would show.
+
+    Args:
+        exc: the handler's exception.
+        unrelated: what the handler's caller was handling, which Python chains to `exc` too.
+    """
+    pending: list[BaseException | None] = [exc]
+    seen = {id(unrelated)}
+    while pending:
+        error = pending.pop()
+        if error is None or id(error) in seen:
+            continue
+        seen.add(id(error))
+        if is_infrastructure(error):
+            return error
+        if isinstance(error, BaseExceptionGroup):
+            pending.extend(error.exceptions)
+        if code_of(error) is None:  # otherwise the server has blamed the request
+            pending.append(error.__cause__ if error.__suppress_context__ else error.__context__)
+    return None
+
+
 def has_label(exc: BaseException | None, label: str) -> bool:
     """Return whether an error, or one that it wraps, has an error label."""
     return any(

@@ -9,7 +9,12 @@ from pymongo.errors import ConnectionFailure, OperationFailure, PyMongoError
 
 from saferetry._driver.backend import backend_of
 from saferetry._driver.types import AnyClient
-from saferetry._error_codes import UNKNOWN_COMMIT_LABEL, is_transient
+from saferetry._error_codes import (
+    UNKNOWN_COMMIT_LABEL,
+    has_label,
+    is_infrastructure,
+    is_transient,
+)
 from saferetry._idempotency.model import (
     AlreadyCompletedError,
     Committed,
@@ -17,13 +22,17 @@ from saferetry._idempotency.model import (
     Failed,
     Outcome,
     Retry,
+    Unavailable,
     UnitOfWork,
 )
+from saferetry._idempotency.nested import skipped_calls_are_durable
+from saferetry._idempotency.store import needs_record
 from saferetry._serialization import as_stored
 from saferetry._steps import Steps
 from saferetry._transaction.base import Transaction, TransactionProvider
 from saferetry._transaction.budget import RetryBudget
 from saferetry._transaction.context import call_in_transaction
+from saferetry._transaction.sender import is_backpressure
 from saferetry._transaction.state import AttemptAborted
 from saferetry._transaction.transaction import ServerTransaction
 from saferetry.errors import SafeRetryError
@@ -40,6 +49,9 @@ class Attempt:
         store: where the work is marked as complete.
         budget: how long statements and the commit may be retried.
         always_save: mark the work as complete even if it wrote nothing and returned None.
+
+    Attributes:
+        may_have_committed: whether a commit was sent and not definitely rejected.
     """
 
     def __init__(
@@ -51,6 +63,7 @@ class Attempt:
         *,
         always_save: bool = False,
     ) -> None:
+        self.may_have_committed = False
         self._work = work
         self._client = client
         self._store = store
@@ -77,8 +90,15 @@ class Attempt:
         except BaseException:
             yield partial(run_shielded, transaction.abort())
             raise
-        if not transaction.has_ended:
-            yield partial(run_shielded, transaction.abort(succeeded=isinstance(outcome, Committed)))
+        if transaction.has_ended:
+            return outcome
+        yield partial(run_shielded, transaction.abort(succeeded=isinstance(outcome, Committed)))
+        if isinstance(outcome, Committed):  # but no commit has waited for the majority
+            try:
+                if not (yield from skipped_calls_are_durable(transaction)):
+                    return Retry(AlreadyCompletedError())
+            except PyMongoError as exc:
+                return _outcome_of_outage(exc)
         return outcome
 
     def _run_work(self) -> Steps[Outcome]:
@@ -105,47 +125,56 @@ class Attempt:
             return Failed(raised)
         return (yield from self._save_and_commit(result))
 
-    def _save_and_commit(self, result: Any) -> Steps[Outcome]:
+    def _save_and_commit(self, returned: Any) -> Steps[Outcome]:
         transaction = self._transaction
         identity = self._work.identity
-        result = as_stored(result, identity.handler, self._client)
+        result = as_stored(returned, identity.handler, self._client)
+        wrote = transaction.write_count(identity.digest) > 0
         try:
-            wrote = transaction.write_count(identity.digest) > 0
-            # A handler that only read may have seen the effects of a call with the same key.
+            # A handler that changed nothing may have seen the effects of a call with the same key.
             only_read = transaction.has_statements and not wrote
             if only_read and (yield from self._store.find(identity, transaction.session)):
-                return Retry(None)
-            if not wrote and result is None and not self._always_save:
+                return Retry(AlreadyCompletedError())
+            if self._always_save or needs_record(identity, transaction, identity.digest, returned):
+                yield from self._store.save(identity, result, transaction.session)
+            elif not transaction.sent_write:
                 return Committed(None)
-            yield from self._store.save(identity, result, transaction.session)
         except AlreadyCompletedError as exc:
             return Retry(exc)
         except PyMongoError as exc:
-            if is_transient(exc):
-                return Retry(exc)
-            raise  # a missing privilege or an oversized record is not the handler's failure
+            if is_infrastructure(exc):
+                return _outcome_of_outage(exc)
+            raise  # an oversized record is not the handler's failure
         yield from transaction.join()
+        return (yield from self._commit(result))
+
+    def _commit(self, result: Any) -> Steps[Outcome]:
         try:
-            yield from transaction.commit()
+            yield from self._transaction.commit()
         except PyMongoError as exc:
-            if transaction.has_ended:
+            if self._transaction.has_ended:
                 raise  # committed, but the client's stronger write concern was not confirmed
+            is_permanent = self._transaction.is_permanent(exc)
             is_rejected = (
                 type(exc) is OperationFailure
-                and transaction.is_permanent(exc)
-                and not exc.has_error_label(UNKNOWN_COMMIT_LABEL)
+                and not is_infrastructure(exc)
+                and not has_label(exc, UNKNOWN_COMMIT_LABEL)
             )
-            # Unless it was rejected, only the store knows whether the commit happened.
-            return Failed(exc) if is_rejected else Retry(exc)
+            if is_rejected:
+                return Failed(exc)
+            self.may_have_committed = True  # only the store knows
+            return Unavailable(exc) if is_permanent or is_backpressure(exc) else Retry(exc)
         return Committed(result)
 
     def _outcome_of_abort(self, raised: BaseException | None) -> Outcome:
         """Return the outcome of a doomed transaction; `raised` is the handler's exception."""
         reason = self._transaction.lifecycle.abort_reason
         if reason is None or reason.error is None:
-            return Retry(None)
+            return Retry(AlreadyCompletedError())
         if reason.retry:
             return Retry(reason.error)
+        if is_infrastructure(reason.error):  # whatever the handler has made of it
+            return Unavailable(reason.error)
         if raised is not None:
             return Failed(raised)
         return Failed(reason.error, was_swallowed=True)
@@ -159,6 +188,11 @@ class Attempt:
             return False  # only a shortcut: saving the record decides
 
 
+def _outcome_of_outage(exc: PyMongoError) -> Retry | Unavailable:
+    """Return the outcome of an attempt in which one of saferetry's own operations has failed."""
+    return Retry(exc) if is_transient(exc) and not is_backpressure(exc) else Unavailable(exc)
+
+
 def replay_keeps_diverging(error: BaseException | None, attempts: int) -> bool:
     """Return whether retrying is futile, and if so explain it in a note on the error.
 
@@ -167,7 +201,7 @@ def replay_keeps_diverging(error: BaseException | None, attempts: int) -> bool:
     """
     if attempts < _MAX_DIVERGED_REPLAYS or not isinstance(error, PyMongoError):
         return False
-    if is_transient(error, has_authenticated=True):
+    if is_infrastructure(error):
         return False
     error.add_note(
         "saferetry: this error aborted the transaction. On replay, what the handler had read "

@@ -1,35 +1,50 @@
 """The retry loop around the attempts of a decorated call.
 
 No error proves that a transaction did not commit. After any failure the idempotency record is
-looked up, and the handler runs again only if there is none.
+looked up, and the handler runs again only if there is none. A result is returned only once it is
+majority-committed, and an infrastructure error never goes to `on_failure`.
 """
 
 from __future__ import annotations
 
+import sys
 import time
+from itertools import count
 from typing import Any
 
-from pymongo.errors import PyMongoError
+from pymongo.errors import OperationFailure, PyMongoError
 
 from saferetry import events
 from saferetry._driver.binding import bound_session, transaction_of
-from saferetry._driver.timeouts import independent_timeout
 from saferetry._driver.types import Document
-from saferetry._error_codes import TRANSACTION_LIMITS, Code, code_of, is_transient
+from saferetry._error_codes import (
+    TRANSACTION_LIMITS,
+    Code,
+    code_of,
+    infrastructure_cause,
+    is_transient,
+)
 from saferetry._idempotency.attempt import Attempt, replay_keeps_diverging
 from saferetry._idempotency.invocation import Fallback, Invocation
-from saferetry._idempotency.model import Committed, Failed, Outcome, Retry
+from saferetry._idempotency.model import (
+    AlreadyCompletedError,
+    Committed,
+    Failed,
+    Outcome,
+    Retry,
+    Unavailable,
+)
 from saferetry._idempotency.nested import run_nested
 from saferetry._idempotency.store import RecordStore
 from saferetry._retry.client_state import state_of
 from saferetry._steps import Sleep, Steps, backoff
 from saferetry._transaction.base import Transaction
 from saferetry._transaction.budget import RetryBudget
+from saferetry._transaction.sender import is_backpressure
 from saferetry.errors import RefusedInRecordError
 
 _INITIAL_BACKOFF = 0.001  # seconds
 _MAX_BACKOFF = 0.5  # seconds
-_FINAL_LOOKUP_TIMEOUT = 20.0  # seconds
 
 
 def run_once(invocation: Invocation, store: RecordStore) -> Steps[Any]:
@@ -57,6 +72,8 @@ class Executor:
         self._started = time.monotonic()
         self._attempts = 0
         self._last_attempt_seconds = 0.0
+        self._may_have_committed = False
+        self._callers_error = sys.exception()
 
     def run(self) -> Steps[Any]:
         """Run the handler until its effects are committed, and return its result."""
@@ -87,16 +104,14 @@ class Executor:
             needs_backoff = isinstance(outcome, Retry) and self._may_retry(
                 outcome.error, needs_budget=self._attempts > 1
             )
-            if needs_backoff or outcome.error is None:
-                continue
-
-            record = yield from self._final_lookup(outcome)
+            record = yield from self._look_up_after(outcome, is_final=not needs_backoff)
             if record is not None:
+                self._emit("done")
                 return self._invocation.result_of(record)
-            if isinstance(outcome, Retry):  # a transient error never goes to `on_failure`
-                self._note_unknown_outcome(outcome.error)
-                raise outcome.error
-            yield from self._handle_failure(outcome)
+            if isinstance(outcome, Failed):
+                yield from self._handle_failure(outcome)
+            elif not needs_backoff:
+                raise self._with_unknown_outcome(outcome.error)
 
     def _attempt(self) -> Steps[Outcome]:
         self._attempts += 1
@@ -110,37 +125,47 @@ class Executor:
         )
         outcome = yield from attempt.run()
         self._last_attempt_seconds = time.monotonic() - started
+        self._may_have_committed |= attempt.may_have_committed
         return outcome
 
-    def _look_up(self) -> Steps[Document | None]:
-        """Return the majority-committed record, retrying transient errors within the budget."""
-        while True:
+    def _look_up(self, *, confirm: bool = False) -> Steps[Document | None]:
+        """Return the majority-committed record, retrying transient errors within the budget.
+
+        Args:
+            confirm: wait for a commit that is under way.
+        """
+        find = self._store.confirm if confirm else self._store.find
+        for failures in count():
             try:
                 with events.suppressed():  # the call reports its own events
                     yield from self._store.prepare()
-                    return (yield from self._store.find(self._identity))
+                    record = yield from find(self._identity)
+                break
             except PyMongoError as exc:
-                if not is_transient(exc):
+                may_pass = is_transient(exc) and not is_backpressure(exc)
+                if not (may_pass and self._may_retry(exc, needs_budget=True)):
+                    self._with_unknown_outcome(exc)
                     raise
-                if not self._may_retry(exc, needs_budget=True):
-                    self._note_unknown_outcome(exc)
-                    raise
-            yield self._backoff()
+            yield self._backoff(failures)
+        return record
 
-    def _final_lookup(self, outcome: Retry | Failed) -> Steps[Document | None]:
-        """Look for the record once more before an error becomes final.
+    def _look_up_after(
+        self, outcome: Retry | Unavailable | Failed, *, is_final: bool
+    ) -> Steps[Document | None]:
+        """Wait for the record if an unsuccessful attempt suggests that there may be one.
 
         The attempt may have committed after all, or may have failed only because a concurrent
         call with the same key had done the work.
         """
+        is_suspected = self._may_have_committed or isinstance(outcome.error, AlreadyCompletedError)
+        if not is_suspected and (not is_final or isinstance(outcome, Unavailable)):
+            return None
         try:
-            with independent_timeout(_FINAL_LOOKUP_TIMEOUT, at_least=1.0), events.suppressed():
-                return (yield from self._store.find(self._identity, local=True))
+            return (yield from self._look_up(confirm=True))
         except PyMongoError as exc:
-            if isinstance(outcome, Retry):
-                return None
-            self._note_unknown_outcome(exc)
-            raise exc from outcome.error
+            if isinstance(outcome, Failed) or not isinstance(outcome.error, PyMongoError):
+                raise exc from outcome.error
+        raise self._with_unknown_outcome(outcome.error)
 
     def _handle_failure(self, failed: Failed) -> Steps[None]:
         """Prepare another attempt for `retry_on` or `on_failure`, or raise the error."""
@@ -152,43 +177,52 @@ class Executor:
                 "saferetry: the handler continued after this error, but its transaction cannot: "
                 "nothing was committed."
             )
-        if self._fallback is not None or not isinstance(exc, Exception):
-            raise exc
-        has_time = time.monotonic() - self._started < self._budget.seconds
-        if isinstance(exc, self._invocation.handler.retry_on) and has_time:
-            self._emit("again", exc)
-            yield self._backoff()
-            return
-        self._fallback = self._invocation.fallback(exc, self._attempts)
-        if self._fallback is None:
-            raise exc
-        self._emit("failed", exc)
+        is_infrastructure = infrastructure_cause(exc, unrelated=self._callers_error) is not None
+        if self._fallback is None and isinstance(exc, Exception):
+            has_time = time.monotonic() - self._started < self._budget.seconds
+            if isinstance(exc, self._invocation.handler.retry_on) and has_time:
+                self._emit("again", exc)
+                yield self._backoff()
+                return
+            if not is_infrastructure:
+                self._fallback = self._invocation.fallback(exc, self._attempts)
+            if self._fallback is not None:
+                self._emit("failed", exc)
+                return
+        # The commit of an earlier attempt may still be on its way to the server.
+        raise self._with_unknown_outcome(exc) if self._may_have_committed else exc
 
-    def _may_retry(self, error: BaseException | None, *, needs_budget: bool) -> bool:
+    def _may_retry(self, error: BaseException, *, needs_budget: bool) -> bool:
         """Return whether to try again after this error, and if so emit the event."""
         if code_of(error) == Code.WRITE_CONFLICT:
             self._budget.extend()  # whoever holds the document is making progress
         if replay_keeps_diverging(error, self._attempts):
             return False
-        if error is not None and needs_budget and not self._budget.remaining:
+        if needs_budget and not self._budget.remaining:
             return False
-        self._emit("again", error)
+        self._emit("again", None if isinstance(error, AlreadyCompletedError) else error)
         return True
 
-    def _backoff(self) -> Sleep:
+    def _backoff(self, failed_lookups: int = 0) -> Sleep:
         """Return a wait that scales with the lost attempt, so that slow handlers take turns."""
         lost = min(self._last_attempt_seconds, self._budget.remaining)
-        attempt = max(1, self._attempts)
+        attempt = max(1, self._attempts) + failed_lookups
         return Sleep(backoff(attempt, _INITIAL_BACKOFF + lost, max(_MAX_BACKOFF, lost)))
 
-    def _note_unknown_outcome(self, exc: BaseException) -> None:
+    def _with_unknown_outcome(self, exc: BaseException) -> BaseException:
+        """Return the error for the caller, with a note that the call can be repeated."""
+        if isinstance(exc, AlreadyCompletedError):
+            exc = OperationFailure(
+                "the record of a concurrent call did not become durable", Code.WRITE_CONFLICT.value
+            )
         if is_transient(exc):
             exc.__notes__ = []  # a note on a single operation would mislead about the whole call
         seconds = time.monotonic() - self._started
         exc.add_note(
-            f"saferetry: {self._attempts} attempts in {seconds:.0f} s. The handler's writes are "
-            "committed all or not at all, and the call can be repeated."
+            f"saferetry: {self._attempts} attempts in {seconds:.0f} s. The outcome is unknown: the "
+            "handler's writes are committed all or not at all, and the call can be repeated."
         )
+        return exc
 
     def _emit(self, kind: events.Kind, exc: BaseException | None = None) -> None:
         identity = self._identity

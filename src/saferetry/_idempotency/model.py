@@ -77,10 +77,21 @@ class Retry:
     """The attempt decided nothing: consult the store, then try again.
 
     Attributes:
-        error: the cause; None if a concurrent call has completed the work.
+        error: the cause; `AlreadyCompletedError` if a concurrent call has completed the work.
     """
 
-    error: BaseException | None
+    error: BaseException
+
+
+@dataclass(frozen=True, slots=True)
+class Unavailable:
+    """The infrastructure has failed, and another attempt now would not help.
+
+    Attributes:
+        error: the cause, such as a full disk, a missing privilege or overload.
+    """
+
+    error: BaseException
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,4 +107,4 @@ class Failed:
     was_swallowed: bool = False
 
 
-Outcome = Committed | Retry | Failed
+Outcome = Committed | Retry | Unavailable | Failed

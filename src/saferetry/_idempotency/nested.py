@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from itertools import count
 from typing import Any
+from weakref import WeakKeyDictionary
 
+from saferetry._error_codes import infrastructure_cause
 from saferetry._idempotency.invocation import Invocation
-from saferetry._idempotency.store import RecordStore
+from saferetry._idempotency.model import AlreadyCompletedError
+from saferetry._idempotency.store import RecordStore, needs_record
+from saferetry._identity.call import CallIdentity
 from saferetry._serialization import as_stored
 from saferetry._steps import Sleep, Steps, backoff
 from saferetry._transaction.base import Transaction, active_scopes
 from saferetry.errors import SafeRetryError
 
 _MAX_WAIT = 10  # retry budgets; two nested calls that wait for each other would never end
+
+# The nested calls whose records each transaction has found.
+_skipped_calls = WeakKeyDictionary[Transaction, list[tuple[RecordStore, CallIdentity]]]()
 
 
 def run_nested(invocation: Invocation, transaction: Transaction, store: RecordStore) -> Steps[Any]:
@@ -29,8 +37,22 @@ def run_nested(invocation: Invocation, transaction: Transaction, store: RecordSt
     except SafeRetryError as exc:
         transaction.lifecycle.doom(exc, retry=False)  # even if the enclosing handler catches it
         raise
+    except AlreadyCompletedError as exc:
+        transaction.lifecycle.doom(exc, retry=True)
+        raise
     finally:
         transaction.nested_calls.discard(digest)
+
+
+def skipped_calls_are_durable(transaction: Transaction) -> Steps[bool]:
+    """Return whether the majority has the records that nested calls found in this transaction.
+
+    A transaction also sees records that a failover may still roll back.
+    """
+    for store, identity in _skipped_calls.pop(transaction, ()):
+        if not ((yield from store.find(identity)) or (yield from store.confirm(identity))):
+            return False
+    return True
 
 
 def _wait_for_siblings(invocation: Invocation, transaction: Transaction) -> Steps[None]:
@@ -51,8 +73,10 @@ def _look_up_or_call(
     invocation: Invocation, transaction: Transaction, store: RecordStore, savepoint: object
 ) -> Steps[Any]:
     identity = invocation.identity
+    callers_error = sys.exception()
     record = yield from store.find(identity, transaction.session)
     if record is not None:
+        _skipped_calls.setdefault(transaction, []).append((store, identity))
         return record["result"]
     fallback = None
     deadline = time.monotonic() + transaction.budget.seconds
@@ -68,12 +92,14 @@ def _look_up_or_call(
             if isinstance(exc, invocation.handler.retry_on) and time.monotonic() < deadline:
                 yield Sleep(backoff(attempt))
                 continue
+            if infrastructure_cause(exc, unrelated=callers_error):
+                raise
             fallback = invocation.fallback(exc, attempt)
             if fallback is None:
                 raise
             result = yield fallback.call
             break
-    result = as_stored(result, identity.handler, transaction.session.client)
-    if transaction.write_count(savepoint) or result is not None or fallback is not None:
-        yield from store.save(identity, result, transaction.session)
-    return result
+    stored = as_stored(result, identity.handler, transaction.session.client)
+    if fallback is not None or needs_record(identity, transaction, savepoint, result):
+        yield from store.save(identity, stored, transaction.session)
+    return stored

@@ -19,6 +19,7 @@ from pymongo.errors import DuplicateKeyError
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
 
+from saferetry._driver.timeouts import independent_timeout
 from saferetry._driver.topology import is_standalone
 from saferetry._driver.types import AnyClient, AnySession, Document, in_session
 from saferetry._idempotency.model import AlreadyCompletedError, CompletionStore
@@ -26,9 +27,29 @@ from saferetry._identity.call import CallIdentity
 from saferetry._retry.client_state import state_of
 from saferetry._serialization import codec_of
 from saferetry._steps import Steps
+from saferetry._transaction.base import Transaction
 from saferetry.errors import ConfigurationError
 
 COLLECTION = "saferetry_records"
+
+# The wait for the majority lasts one retry budget, within these bounds.
+_MIN_CONFIRM_TIMEOUT = 2.0  # seconds
+_MAX_CONFIRM_TIMEOUT = 20.0  # seconds
+
+
+def needs_record(
+    identity: CallIdentity, transaction: Transaction, scope: object, returned: object
+) -> bool:
+    """Return whether a call that ran in this scope and returned this value must not run again.
+
+    An explicit key stays unused if nothing matched and nothing was returned. A message does not:
+    when it is redelivered, its writes could match what later messages have written.
+    """
+    return (
+        returned is not None
+        or transaction.write_count(scope) > 0
+        or (identity.is_message and transaction.sent_write)
+    )
 
 
 class RecordStore(CompletionStore):
@@ -71,27 +92,46 @@ class RecordStore(CompletionStore):
         self._is_prepared = True
 
     def find(
-        self, identity: CallIdentity, session: AnySession | None = None, *, local: bool = False
+        self,
+        identity: CallIdentity,
+        session: AnySession | None = None,
+        *,
+        linearizable: bool = False,
     ) -> Steps[Document | None]:
-        """Return the record of a call, or None.
+        """Return the record of a call, as the majority or the session's transaction sees it.
 
         Args:
             identity: the call.
             session: read in this session's transaction.
-            local: include what the primary has not replicated yet, and a failover may roll back.
+            linearizable: use that read concern, which needs a timeout; see `confirm`.
 
         Raises:
             KeyReusedError: the record is of different work.
         """
         collection = self._collection
-        if local:
-            collection = collection.with_options(read_concern=ReadConcern("local"))
+        if linearizable:
+            collection = collection.with_options(read_concern=ReadConcern("linearizable"))
         query = {"_id": identity.record_id}
         record = yield lambda: collection.find_one(query, session=session)
         if record is None:
             return None
         identity.check_same_work(record, self.client)
         return {"result": None, **record}
+
+    def confirm(self, identity: CallIdentity) -> Steps[Document | None]:
+        """Return the record of a call, waiting for a commit that is under way.
+
+        A majority read misses a record that is not replicated yet, or that is still prepared on
+        its shard. A linearizable read waits for both, at the price of a replicated no-op write.
+
+        Raises:
+            KeyReusedError: the record is of different work.
+            PyMongoError: it is unknown whether the call is complete.
+        """
+        budget = state_of(self.client).settings.record_ms / 1000
+        timeout = min(max(budget, _MIN_CONFIRM_TIMEOUT), _MAX_CONFIRM_TIMEOUT)
+        with independent_timeout(timeout, at_least=1.0):
+            return (yield from self.find(identity, linearizable=True))
 
     def save(self, identity: CallIdentity, result: Any, session: AnySession) -> Steps[None]:
         """Insert the record of a call in the session's transaction.

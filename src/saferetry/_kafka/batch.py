@@ -15,6 +15,7 @@ from saferetry._driver.types import AnyClient
 from saferetry._idempotency.model import Committed, Failed, Failure, Outcome
 from saferetry._identity.call import CallIdentity
 from saferetry._steps import Steps
+from saferetry._transaction.base import Transaction
 from saferetry.errors import ConfigurationError
 
 # Seconds after which a batch takes no further message, because its transaction holds locks.
@@ -70,7 +71,7 @@ class MessageBatch:
         """Make one attempt. A slow batch ends early and leaves its remaining messages for later.
 
         Returns:
-            The offset to store, or None if nothing was written in a transaction. With an async
+            The offset to store, or None if no write was sent in a transaction. With an async
             client, an awaitable of that value.
 
         Raises:
@@ -103,6 +104,6 @@ class MessageBatch:
                 break
 
         transaction = current_transaction.get()
-        if transaction and transaction.write_count(self.identity.digest):
+        if isinstance(transaction, Transaction) and transaction.sent_write:
             return self.next_offset
         return None

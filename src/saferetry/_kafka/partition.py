@@ -9,13 +9,13 @@ from collections.abc import Callable, Sequence
 from typing import cast
 
 from confluent_kafka import Message
-from pymongo.errors import ConnectionFailure, PyMongoError
+from pymongo.errors import PyMongoError
 
 from saferetry import events
 from saferetry._driver.types import AnyClient
-from saferetry._error_codes import OVERLOAD_CODES, code_of, is_transient
+from saferetry._error_codes import code_of, infrastructure_cause, is_overloaded, is_transient
 from saferetry._idempotency.attempt import Attempt, replay_keeps_diverging
-from saferetry._idempotency.model import Committed, Failed, Failure
+from saferetry._idempotency.model import Committed, Failed, Failure, Outcome, Retry, Unavailable
 from saferetry._identity.call import CallIdentity
 from saferetry._kafka.batch import Delivery, MessageBatch
 from saferetry._kafka.blocking import StepRunner
@@ -34,10 +34,6 @@ _PAUSE_DURATION = 1.0  # before a message that cannot be processed now is retrie
 _PAUSE_WARNING_INTERVAL = 60.0
 _FLUSH_INTERVAL = 1.0  # between offset updates while handlers write nothing
 _IDLE_CHECK_INTERVAL = 60.0  # between checks of an idle partition's stored offset
-
-# A round is the series of attempts between two pauses. A message counts as failed after this many
-# rounds have ended in a transient error that no outage explains.
-_MAX_FAILED_ROUNDS = 10
 
 _log = logging.getLogger("saferetry")
 
@@ -83,7 +79,6 @@ class Partition:
         self._position = store.next_offset or 0
         # Shrinks after a failed batch, and grows again with each success.
         self._batch_size = topic.max_batch_size
-        self._failed_rounds = 0
 
         self._in_flight_since: float | None = None
         # When the stored offset was last written or confirmed.
@@ -141,8 +136,8 @@ class Partition:
             except OffsetMovedError:
                 self._follow_stored_offset()
         except PyMongoError as exc:
-            # Either one of saferetry's own operations raised it, or a message has failed with it.
-            if not self._may_start_another_round(exc):
+            # One of saferetry's own operations raised it, or a message has stopped the consumer.
+            if not is_transient(exc, has_authenticated=True):
                 raise
             self._pause(exc)
         finally:
@@ -195,20 +190,23 @@ class Partition:
             deliveries = [Delivery(message, offset_of(message)) for message in messages]
         batch = self._new_batch(self.topic.handler.function, deliveries)
 
-        error = self._execute(batch)
-        if error is None:
+        outcome = self._execute(batch)
+        if isinstance(outcome, Committed):
             self._batch_size = min(2 * self._batch_size, self.topic.max_batch_size)
-            self._failed_rounds = 0
             self._run_steps(self.topic.failure_streak.reset())
         elif self._is_revoked:
             # The partition's next owner will retry these messages.
             return
-        elif len(messages) > 1:
+        elif len(messages) > 1 and not is_overloaded(outcome.error):
             # Isolate the failing message: halve a list, or stop before the call that raised.
             size = len(messages) // 2 if self.topic.takes_list else batch.current_index
             self._batch_size = max(1, size)
+        elif isinstance(outcome.error, self.topic.handler.retry_on):
+            self._pause(outcome.error)
+        elif _is_at_fault(outcome):
+            self._fail(messages[0], cast("Exception", outcome.error), batch.attempts)
         else:
-            self._pause_or_fail(messages[0], error, batch.attempts)
+            self._pause_or_stop(outcome)
 
     def _new_batch(
         self, function: Callable[..., object], deliveries: Sequence[Delivery]
@@ -217,8 +215,8 @@ class Partition:
         identity = CallIdentity(self.store.app, self.topic.handler.name, key)
         return MessageBatch(identity, self._client, function, deliveries)
 
-    def _execute(self, batch: MessageBatch) -> Exception | None:
-        """Run a batch and return its error, or None if it succeeded.
+    def _execute(self, batch: MessageBatch) -> Outcome:
+        """Run a batch and return the outcome of its last attempt.
 
         A batch with a single delivery is retried with backoff while the retry budget lasts.
 
@@ -234,19 +232,17 @@ class Partition:
             outcome = self._run_steps(attempt)
             if isinstance(outcome, Committed):
                 self._on_committed(batch, stored_offset=outcome.result)
-                return None
+                return outcome
 
-            error = cast("Exception | None", outcome.error)
             # The transaction may have been committed despite the error.
             self._run_steps(self.store.check_unchanged())
-            if (
-                isinstance(outcome, Failed)
-                or len(batch.deliveries) > 1
-                or not self._budget.remaining
-                or replay_keeps_diverging(error, batch.attempts)
-            ):
-                return error
-            self._emit("again", error)
+            if not isinstance(outcome, Retry):
+                return outcome
+            if replay_keeps_diverging(outcome.error, batch.attempts):
+                return Failed(outcome.error)
+            if len(batch.deliveries) > 1 or not self._budget.remaining:
+                return outcome
+            self._emit("again", outcome.error)
             time.sleep(backoff(batch.attempts))
 
     def _on_committed(self, batch: MessageBatch, stored_offset: int | None) -> None:
@@ -259,37 +255,29 @@ class Partition:
 
     # Errors
 
-    def _pause_or_fail(self, message: Message, exc: Exception, attempts: int) -> None:
-        """Decide whether a message that raised an error is retried later or has failed."""
-        if self._is_external(exc):
+    def _pause_or_stop(self, outcome: Retry | Unavailable | Failed) -> None:
+        """Leave a message unprocessed: pause if the error may pass by itself, or else raise it."""
+        cause = infrastructure_cause(outcome.error) or outcome.error
+        if isinstance(outcome, Retry) or is_transient(cause, has_authenticated=True):
             # Retried without limit: an hour's outage must not fill the dead-letter topic.
-            self._pause(exc)
+            self._pause(cause)
             return
-        self._failed_rounds += 1
-        if self._may_start_another_round(exc):
-            self._pause(exc)
-        else:
-            self._fail(message, exc, attempts)
-
-    def _is_external(self, exc: Exception) -> bool:
-        """Return whether an error is due to an outage, overload or another consumer."""
-        external_errors = (ConnectionFailure, OffsetMovedError, *self.topic.handler.retry_on)
-        return isinstance(exc, external_errors) or code_of(exc) in OVERLOAD_CODES
-
-    def _may_start_another_round(self, exc: Exception) -> bool:
-        return self._failed_rounds < _MAX_FAILED_ROUNDS and is_transient(
-            exc, has_authenticated=True
+        outcome.error.add_note(
+            f"saferetry: the message at {self.store} offset {self._position} is not at fault. "
+            "Fix the cause and restart the consumer, which will retry it."
         )
+        raise outcome.error
 
-    def _pause(self, exc: Exception) -> None:
+    def _pause(self, exc: BaseException) -> None:
         """Suspend processing briefly, leaving the worker free for other partitions."""
         now = time.monotonic()
         self._paused_until = now + _PAUSE_DURATION
         if now - self._warned_at > _PAUSE_WARNING_INTERVAL:
             self._warned_at = now
-            _log.warning(
-                "%s is paused at offset %s: %s", self.store, self._position, type(exc).__name__
-            )
+            reason = type(exc).__name__
+            if code := code_of(exc):
+                reason += f" (code {code})"
+            _log.warning("%s is paused at offset %s: %s", self.store, self._position, reason)
             self._emit("paused", exc)
 
     def _fail(self, message: Message, exc: Exception, attempts: int) -> None:
@@ -338,10 +326,14 @@ class Partition:
             attempts=attempts,
         )
         batch = self._new_batch(on_failure, [Delivery(failure, offset)])
-        if error := self._execute(batch):
-            raise error
-        # Store the offset now, even if the callback wrote nothing.
-        self.flush_offset()
+        outcome = self._execute(batch)
+        if isinstance(outcome, Committed):
+            # Store the offset now, even if the callback wrote nothing.
+            self.flush_offset()
+        elif _is_at_fault(outcome):
+            raise outcome.error
+        else:
+            self._pause_or_stop(outcome)
 
     def _dead_letter(self, message: Message, exc: Exception) -> None:
         """Mark a message as a pending dead letter and then send it, so a crash cannot lose it."""
@@ -383,8 +375,13 @@ class Partition:
         if start < previous:
             self.rewind_to = start
 
-    def _emit(self, kind: events.Kind, exc: Exception | None = None) -> None:
+    def _emit(self, kind: events.Kind, exc: BaseException | None = None) -> None:
         seconds = self.seconds_in_flight or 0.0
         events.emit(
             kind, app=self.store.app, handler=self.topic.handler.name, seconds=seconds, exc=exc
         )
+
+
+def _is_at_fault(outcome: Outcome) -> bool:
+    """Return whether the message or the user's code has caused an attempt to fail."""
+    return isinstance(outcome, Failed) and infrastructure_cause(outcome.error) is None

@@ -1,0 +1,54 @@
+"""An infrastructure error pauses or stops a partition, and never fails a message."""
+
+from typing import Any
+
+import pytest
+from pymongo.errors import OperationFailure, PyMongoError
+
+from saferetry import App
+from tests.kafka.shop import Shop
+from tests.support import eventually, fail_command
+
+
+def add_wrapping_handler(shop: Shop, app: App, **options: Any) -> list[int]:
+    """Register a handler that wraps driver errors as an ODM does; return the offsets it sees."""
+    seen: list[int] = []
+
+    @app.topic(shop.name, dead_letters=shop.dead, **options)
+    def add(message) -> None:
+        seen.append(message.offset())
+        try:
+            app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
+        except PyMongoError as exc:
+            raise LookupError from exc
+
+    return seen
+
+
+@pytest.mark.parametrize("transaction", [True, False])
+def test_full_disk_stops_the_consumer_at_the_message(shop, admin, transaction):
+    shop.produce(["good"])
+    app = shop.app()
+    add_wrapping_handler(shop, app, transaction=transaction)
+    with (
+        fail_command(admin, app_name=shop.name, commands=["insert"], errorCode=14031),
+        pytest.raises(OperationFailure if transaction else LookupError, match="not at fault"),
+    ):
+        shop.consume(app)
+    assert shop.stored_offsets == {}
+
+
+@pytest.mark.parametrize(("code", "transaction"), [(133, True), (133, False), (24, True)])
+def test_transient_error_pauses_for_as_long_as_it_lasts(
+    shop, admin, monkeypatch, code, transaction
+):
+    monkeypatch.setattr("saferetry._kafka.partition._PAUSE_DURATION", 0.0)
+    shop.produce(["good"])
+    app = shop.app(record_ms=20, retry_ms=20)
+    seen = add_wrapping_handler(shop, app, transaction=transaction)
+    outage = fail_command(admin, app_name=shop.name, commands=["insert"], errorCode=code)
+    with outage as end_outage, shop.running(app):
+        eventually(lambda: len(seen) > 12 or shop.stored_offsets, 60)
+        end_outage()
+        eventually(lambda: shop.stored_offsets, 60)
+    assert shop.effects == ["good"]
