@@ -45,7 +45,7 @@ class DocumentSnapshot:
         self.is_stale = False
         self._states: dict[int, _State] = {}
         self._shared: set[int] = set()
-        self._transaction: object = None
+        self._owner: object = None
 
     def search(self, value: object) -> None:
         """Save the documents that a value is or holds."""
@@ -56,10 +56,10 @@ class DocumentSnapshot:
         """Begin an attempt, and note which documents other transactions are using."""
         if not self.documents:
             return
-        self._transaction = current_transaction.get()
+        self._owner = current_transaction.get()
         _in_flight.add(self)
         for other in _in_flight.copy():
-            if other._transaction is not self._transaction:
+            if other._owner is not self._owner:
                 shared = self._states.keys() & other._states.keys()
                 self._shared.update(shared)
                 other._shared.update(shared)
