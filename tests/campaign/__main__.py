@@ -16,27 +16,22 @@ import pymongo
 from tests.campaign.campaign import Campaign
 from tests.campaign.oracle import Report
 
-_UNLIMITED = 10**9
-
 
 def main() -> int:
     options = _parse_arguments()
-    if options.only is not None:
-        count = 1
-    elif options.faults:
-        count = _UNLIMITED
-    else:
-        count = options.records
-
     started = time.monotonic()
     reports = []
     sharded = options.topology == "sharded"
     with Campaign(options.seed, nodes=options.nodes, sharded=sharded) as campaign:
-        for report in campaign.run(options.only or 0, count, focus=options.focus):
+        if options.only is not None:
+            batches = campaign.run(options.only, 1, options.focus)
+        elif options.faults:
+            batches = campaign.run_until(options.faults, options.focus)
+        else:
+            batches = campaign.run(0, options.records, options.focus)
+        for report in batches:
             _print_batch(report, reproduction_flags(options))
             reports.append(report)
-            if options.faults and campaign.fault_counts.total() >= options.faults:
-                break
     _print_summary(campaign, reports, minutes=(time.monotonic() - started) / 60)
     return 1 if any(report.failure_count for report in reports) else 0
 

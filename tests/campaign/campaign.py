@@ -36,6 +36,8 @@ from tests.campaign.oracle import Report, compare_with_reference, find_unreplica
 from tests.campaign.plans import KILLABLE_WORKERS, WORKERS
 
 _BATCH_SIZE = 2_000  # cases that are checked together
+_MIN_BATCH_SIZE = 100
+_FAULTS_PER_CASE = 1.8  # slightly below the average
 _RESUME_INTERVAL = 1.0  # the longest that a worker stays suspended, in seconds
 _GRACE_PERIOD = 5.0  # seconds for transactions to end after the workers have exited
 _OPEN_TRANSACTIONS = [
@@ -101,6 +103,14 @@ class Campaign:
         stop = first + count
         for start in range(first, stop, _BATCH_SIZE):
             yield self._run_batch(start, min(start + _BATCH_SIZE, stop), focus)
+
+    def run_until(self, faults: int, focus: str = "") -> Iterator[Report]:
+        """Like `run`, from the first case on until that many faults have been observed."""
+        start = 0
+        while (missing := faults - self.fault_counts.total()) > 0:
+            count = min(max(int(missing / _FAULTS_PER_CASE), _MIN_BATCH_SIZE), _BATCH_SIZE)
+            yield self._run_batch(start, start + count, focus)
+            start += count
 
     def _deploy(self, stack: ExitStack) -> Deployment:
         if self._is_sharded:

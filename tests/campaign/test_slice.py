@@ -24,6 +24,29 @@ def test_random_handlers_under_random_faults_match_the_reference_run() -> None:
     assert len(report.control.failed_cases) > 20  # PyMongo with a retry loop
 
 
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("topology", "disruptions"),
+    [
+        pytest.param({"nodes": 3}, {"rollbacks"}, id="three members"),
+        pytest.param(
+            {"sharded": True},
+            {"mongos killed", "shard primaries killed", "chunks moved"},
+            id="sharded",
+        ),
+    ],
+)
+def test_every_success_survives_the_disruptions_of_a_topology(topology, disruptions) -> None:
+    with Campaign(1, control_share=0, **topology) as campaign:
+        for first in range(1, 400, 40):
+            (report,) = campaign.run(first, 40)
+            assert report.failed_cases == {}
+            assert report.abandoned_transactions == []
+            if disruptions <= campaign.fault_counts.keys():
+                break
+    assert disruptions <= campaign.fault_counts.keys()
+
+
 def test_resource_usage_does_not_grow_with_the_number_of_calls() -> None:
     assert soak(1_500) == []
 

@@ -105,8 +105,10 @@ class Process:
             raise LabError(f"{self._name} has exited:\n{self.log_tail()}")
 
     def log_tail(self) -> str:
-        """Return the last lines of the process's output."""
-        return "\n".join(self._log.read_text(errors="replace").splitlines()[-_LOG_TAIL_LINES:])
+        """Return the last lines of the output, and fatal messages that a backtrace pushed out."""
+        lines = self._log.read_text(errors="replace").splitlines()
+        fatal = [line for line in lines[:-_LOG_TAIL_LINES] if '"s":"F"' in line]
+        return "\n".join([*fatal, *lines[-_LOG_TAIL_LINES:]])
 
     @contextmanager
     def pause(self) -> Iterator[None]:
