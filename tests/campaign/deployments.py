@@ -169,7 +169,8 @@ class ShardedDeployment(Deployment):
         shards = self._cluster.shards
         self._victims = cycle((routers[0], shards["b"], routers[1], shards["a"]))
         proxies = [
-            stack.enter_context(FaultProxy(mongos.port, folder, fault_counts)) for mongos in routers
+            stack.enter_context(FaultProxy(mongos.port, folder, fault_counts, is_mongos=True))
+            for mongos in routers
         ]
         hosts = ",".join(f"127.0.0.1:{proxy.port}" for proxy in proxies)
 

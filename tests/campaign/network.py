@@ -21,7 +21,12 @@ from typing import Any, Self
 
 import bson
 
-from tests.campaign.plans import AUTHENTICATION_FAILED, NOT_WRITABLE_PRIMARY, WRITE_CONFLICT
+from tests.campaign.plans import (
+    AUTHENTICATION_FAILED,
+    NOT_WRITABLE_PRIMARY,
+    TEMPORARILY_UNAVAILABLE,
+    WRITE_CONFLICT,
+)
 
 _REPLY_DELAY = 0.2  # seconds
 _REFUSAL_PERIOD = 0.3  # seconds during which every other new connection is closed
@@ -54,9 +59,13 @@ class FaultProxy:
         folder: Where a worker requests a fault before it sends a command: it writes
             "KIND [CODE] PID" to a file that is named after the command's request id.
         fault_counts: Incremented for each injected fault.
+        is_mongos: Whether the target is a mongos instead.
     """
 
-    def __init__(self, target_port: int, folder: Path, fault_counts: Counter[str]) -> None:
+    def __init__(
+        self, target_port: int, folder: Path, fault_counts: Counter[str], *, is_mongos: bool = False
+    ) -> None:
+        self._is_mongos = is_mongos
         self._target_port = target_port
         self._folder = folder
         self._fault_counts = fault_counts
@@ -127,6 +136,9 @@ class FaultProxy:
                     return
                 if kind in ("mongod", "mongos"):
                     code = int(arguments[0])
+                    if self._is_mongos and code == WRITE_CONFLICT:
+                        # A real conflict makes mongos abort on all shards, which a proxy cannot do.
+                        code = TEMPORARILY_UNAVAILABLE
                     self._fault_counts[f"{kind} {code}"] += 1
                     error = _transient_error(message, code, as_mongos=kind == "mongos")
                     client.write(_encode_reply(request_id, error))

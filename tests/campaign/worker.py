@@ -226,6 +226,7 @@ def _is_transient(exc: BaseException) -> bool:
         isinstance(exc, ConnectionFailure | InterruptedHandlerError)
         or getattr(exc, "code", None) in TRANSIENT_CODES
         or _is_authentication_failure(exc)
+        or any("the call can be repeated" in note for note in getattr(exc, "__notes__", ()))
     )
 
 
