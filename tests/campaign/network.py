@@ -30,6 +30,7 @@ from tests.campaign.plans import (
 
 _REPLY_DELAY = 0.2  # seconds
 _REFUSAL_PERIOD = 0.3  # seconds during which every other new connection is closed
+_COLD_START_APP_NAME = b"cold start "
 
 _HEADER = struct.Struct("<iiii")  # messageLength, requestID, responseTo, opCode
 _OP_MSG = 2013
@@ -118,10 +119,13 @@ class FaultProxy:
         server: StreamWriter,
         pending: _PendingFaults,
     ) -> None:
+        is_cold_start = False
         while message := await _read_message(requests):
+            # A client that has never logged in rightly takes a rejection for a wrong password.
+            is_cold_start = is_cold_start or _COLD_START_APP_NAME in message
             _, request_id, _, _ = _HEADER.unpack_from(message)
             is_login = message.startswith(b"saslContinue\0", _COMMAND_NAME_OFFSET)
-            if is_login and self._logins_to_reject:
+            if is_login and self._logins_to_reject and not is_cold_start:
                 self._logins_to_reject -= 1
                 self._fault_counts["authentication failed"] += 1
                 client.write(_encode_reply(request_id, _AUTHENTICATION_ERROR))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -58,6 +59,13 @@ class Outcome:
     def label(self) -> str:
         return self.event if self.event == Event.RETURNED else f"{self.event} {self.value}"
 
+    @property
+    def is_read_timeout(self) -> bool:
+        """Whether a read timed out. The note of a write says more, about its effect."""
+        return self.value == "NetworkTimeout" and any(
+            re.fullmatch(r"saferetry: retried for [\d.]+ s\.", note) for note in self.details
+        )
+
 
 def compare_with_reference(client: MongoClient, job: Job) -> Report:
     """Compare the documents and logs of a job's variant with those of the reference run."""
@@ -70,6 +78,11 @@ def compare_with_reference(client: MongoClient, job: Job) -> Report:
     for case in job.cases:
         report.outcome_counts.update(outcome.label for outcome in outcomes[case])
         plan = draw_plan(job.seed, case, job.focus)
+        timed_out = any(outcome.is_read_timeout for outcome in outcomes[case])
+        if job.has_failovers and timed_out and not plan.is_decorated:
+            # A read that waits for an outage to end looks like a slow query, which the client does
+            # not repeat. The handler has then stopped halfway, unlike in the reference run.
+            continue
         problem = _find_problem(
             plan, effects[case], expected_effects[case], outcomes[case], expected_outcomes[case][0]
         )
