@@ -16,8 +16,10 @@ class Call(NamedTuple):
     arguments: dict[str, Any]
 
     @property
-    def is_retryable(self) -> bool:
-        """Whether each of its writes affects at most one document."""
+    def has_repeatable_reply(self) -> bool:
+        """Whether the server answers a resend outside a transaction as it did the first time."""
+        if "projection" in self.arguments:
+            return False  # the stored image is returned whole, also to PyMongo's own retry
         members = self.arguments.get("requests") or [
             each for each, _ in self.arguments.get("models", ())
         ]

@@ -135,7 +135,7 @@ def test_document_writes_match_plain_pymongo(service, for_all, is_decorated, los
 
         async def work(key: str) -> None:
             for call, plain in zip(calls, expected, strict=True):
-                if call.method in disturbed and (is_decorated or call.is_retryable):
+                if call.method in disturbed and (is_decorated or call.has_repeatable_reply):
                     service.proxy.arm(TXN_NUMBER, times=2)
                 actual = await outcome(call, service.db)
                 hits.append(service.proxy.hits)

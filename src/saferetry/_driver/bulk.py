@@ -308,6 +308,8 @@ class ClientBulk(Bulk):
         super().report_excluded()
         result = self.result
         result["writeErrors"] = list(map(_with_idx, result["writeErrors"]))
+        # As in PyMongo, where members that an ordered bulk write never reached count too.
+        result["anySuccessful"] = len(result["writeErrors"]) < self.size
         for name in ("insertResults", "updateResults", "deleteResults"):
             results = result[name] if self._is_verbose else {}
             result[name] = {self._indexes[sent]: each for sent, each in results.items()}
