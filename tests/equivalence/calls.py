@@ -71,7 +71,8 @@ FLAG = st.booleans()
 DOCUMENT = st.builds(dict.__or__, CONTENT, fields({}, _id=IDS, n=st.integers(0, 2)))
 FILTER = st.one_of(
     fields({"_id": IDS}),
-    fields({}, n=st.integers(0, 2), name=st.sampled_from(["ann", "ANN"])),
+    # One equality at most, because an upsert copies several in varying order.
+    fields({}, n=st.integers(0, 2), name=st.just({"$in": ["ANN", "bob"]})),
     st.dictionaries(NAMES, st.just({"$exists": False}), max_size=1),
 )
 # No update fails halfway through its documents: a transaction would undo the first half.

@@ -178,3 +178,19 @@ async def test_call_whose_only_write_was_rejected_commits_a_record(service):
 
     await done(handle("k"))
     assert service.log.sends("commitTransaction") == 1
+
+
+async def test_field_order_of_an_upserted_document_is_not_compared(service):
+    @service.once()
+    async def handle(key: str) -> None:
+        assert service.runs == 1
+        query = dict.fromkeys("abcdef", 1)  # the server copies these in varying order
+        update = {"$inc": {"n": 1}}
+        await done(
+            service.db.c.find_one_and_update(query, update, upsert=True, return_document=True)
+        )
+        await done(service.db.c.find_one())
+        for _ in range(10):
+            await force_replay(service)
+
+    await done(handle("k"))

@@ -14,6 +14,7 @@ from saferetry._driver.types import Document
 # Any other field counts as visible, so an unknown one can only make the handler run again.
 _METADATA = frozenset({"electionId", "operationTime", "opTime", "recoveryToken", "$clusterTime"})
 _COUNTER = re.compile(r"n($|[A-Z])")  # `n`, `nDeleted` and so on
+_MAX_SORTED_DOCUMENTS = 10  # sorting the fields of a larger batch would slow down every read
 _ORDER_NEUTRAL_STAGES = frozenset(
     {"$addFields", "$limit", "$lookup", "$match", "$project", "$set", "$skip", "$unset"}
 )
@@ -39,8 +40,12 @@ def observe_reply(
     """Return the hashes of a reply, or None if it cannot be compared."""
     content = visible_fields(reply)
     try:
+        if "value" in content:
+            content["value"] = _with_sorted_fields(content["value"])
         if cursor := content.get("cursor"):
             batch = cursor.get("firstBatch", cursor.get("nextBatch"))
+            if isinstance(batch, list) and (is_unordered or len(batch) <= _MAX_SORTED_DOCUMENTS):
+                batch = list(map(_with_sorted_fields, batch))
             if is_unordered and isinstance(batch, list):  # a raw batch is not
                 first_id = None
                 if batch and "firstBatch" in cursor and is_from_mongos(reply):
@@ -88,6 +93,11 @@ def may_have_written(reply: Document) -> bool:
     fields = {**reply, **reply.get("lastErrorObject", {})}
     counts = [value for name, value in fields.items() if _COUNTER.match(name)]
     return any(counts) or not counts
+
+
+def _with_sorted_fields(document: Any) -> Any:
+    """Ignore the order of fields: an upsert copies those of its filter in varying order."""
+    return dict(sorted(document.items())) if isinstance(document, dict) else document
 
 
 def _hash(document: Document, codec: CodecOptions[Any]) -> int:
