@@ -23,6 +23,8 @@ class Call(NamedTuple):
         members = self.arguments.get("requests") or [
             each for each, _ in self.arguments.get("models", ())
         ]
+        if len(members) > 1 and not self.arguments["ordered"]:
+            return False  # members without effect run again, now after the others
         has_multi = any(model in (pymongo.UpdateMany, pymongo.DeleteMany) for model, _ in members)
         return not has_multi and not self.method.endswith(("update_many", "delete_many"))
 
