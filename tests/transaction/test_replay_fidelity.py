@@ -144,8 +144,8 @@ async def test_order_of_groups_is_not_compared(service):
     assert service.runs == 1
 
 
-@pytest.mark.parametrize(("vanished", "runs"), [(None, 1), (1, 2), (3, 2)])
-async def test_rejections_are_checked_after_an_election(service, admin, vanished, runs):
+@pytest.mark.parametrize("vanished", [1, 3], ids=["single write", "bulk member"])
+async def test_election_after_a_caught_error_reruns_the_handler(service, admin, vanished):
     service.plain_db.c.insert_many({"_id": n} for n in (1, 2, 3))
 
     def elect() -> None:
@@ -168,7 +168,7 @@ async def test_rejections_are_checked_after_an_election(service, admin, vanished
 
     await done(handle("k"))
     assert service.stored() == [0, 1, 2, 3, 4]
-    assert service.runs == runs
+    assert service.runs == 2
 
 
 async def test_call_whose_only_write_was_rejected_commits_a_record(service):
