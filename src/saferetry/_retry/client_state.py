@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import cast
 
-from saferetry._driver.types import AnyClient
+from saferetry._driver.types import Address, AnyClient
 from saferetry.settings import Settings
 
 
@@ -19,6 +19,7 @@ class ClientState:
         socket_timeout: seconds; 0 if there is none, or if retries are switched off.
         has_authenticated: whether any operation has had a reply, which proves the credentials.
         last_reap: the monotonic time of the latest search for abandoned transactions.
+        reaped: by server, the session ids and `txnNumber`s that were killed but are still listed.
     """
 
     settings: Settings
@@ -26,6 +27,7 @@ class ClientState:
     socket_timeout: float = 0.0
     has_authenticated: bool = False
     last_reap: float = 0.0
+    reaped: dict[Address | None, set[tuple[bytes, int]]] = field(default_factory=dict)
 
 
 def state_of(client: AnyClient) -> ClientState:

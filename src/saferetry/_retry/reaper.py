@@ -32,6 +32,13 @@ _REAP_TIMEOUT = 2.0  # seconds for the search and the kill on one server
 _MAX_RESULTS = 10_000  # fit into one reply
 
 _TAG = "all.transaction.parameters.readConcern.afterClusterTime"
+# mongos also lists transactions that it has committed or aborted, but their clocks have stopped.
+_CLOCK_TOLERANCE_MS = 100
+_OPEN_UNTIL = [
+    {"$toDate": "$all.transaction.startWallClockTime"},
+    {"$divide": ["$all.transaction.timeOpenMicros", 1000]},
+    _CLOCK_TOLERANCE_MS,
+]
 _FIND_IDLE_TRANSACTIONS = {
     "aggregate": 1,
     "pipeline": [
@@ -53,10 +60,12 @@ _FIND_IDLE_TRANSACTIONS = {
         },
         {"$unwind": "$all"},
         {"$match": {"all.type": "idleSession", _TAG: {"$gte": LOWEST_TAG, "$lt": END_OF_TAGS}}},
+        {"$match": {"$expr": {"$gte": [{"$add": _OPEN_UNTIL}, "$$NOW"]}}},
         {
             "$project": {
                 "is_connected": True,
                 "session": "$all.lsid.id",
+                "txn_number": "$all.transaction.parameters.txnNumber",
                 "tag": f"${_TAG}",
                 "idle_micros": "$all.transaction.timeInactiveMicros",
             }
@@ -99,13 +108,21 @@ def reap_abandoned(
     for address in mongos_addresses(client) or (None,):
         with suppress(PyMongoError), independent_timeout(_REAP_TIMEOUT):
             reply = yield from admin_command(client, _FIND_IDLE_TRANSACTIONS, address)
-            sessions = [
-                {"id": transaction["session"]}
-                for transaction in reply["cursor"]["firstBatch"]
-                if _is_abandoned(transaction, blocked_seconds, own_tag)
-            ]
-            if sessions:
+            listed = {
+                (found["session"], found["txn_number"]): found
+                for found in reply["cursor"]["firstBatch"]
+            }
+            # To mongos a killed transaction stays open, and another kill would only hit its replay.
+            reaped = state.reaped.get(address, set()) & listed.keys()
+            abandoned = {
+                key
+                for key in listed.keys() - reaped
+                if _is_abandoned(listed[key], blocked_seconds, own_tag)
+            }
+            if abandoned:
+                sessions = [{"id": session} for session, _ in abandoned]
                 yield from admin_command(client, {"killSessions": sessions}, address)
+            state.reaped[address] = reaped | abandoned
 
 
 def _is_abandoned(

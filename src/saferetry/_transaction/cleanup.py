@@ -12,6 +12,7 @@ from saferetry._driver.admin import admin_command, command_in_session
 from saferetry._driver.connection import Connection
 from saferetry._driver.session import mark_dirty
 from saferetry._driver.timeouts import independent_timeout, remaining_timeout
+from saferetry._driver.topology import may_be_sharded
 from saferetry._driver.transaction import drop_pinned_connection, is_abortable, restart_transaction
 from saferetry._driver.types import AnySession
 from saferetry._error_codes import Code, code_of, is_transient
@@ -113,6 +114,8 @@ class SessionCleanup:
     def _kill(self) -> Steps[None]:
         """Stop whatever the session is doing, on all shards and through any mongos."""
         session = self._session
+        if may_be_sharded(session.client):
+            mark_dirty(session)  # its mongos keeps listing the transaction, so others will reap it
         yield from drop_pinned_connection(session)
         try:
             yield from admin_command(session.client, {"killSessions": [session.session_id]})

@@ -1,0 +1,36 @@
+"""mongos keeps listing transactions that have ended, whose sessions may be in use again."""
+
+import pytest
+from bson import Int64
+from pymongo import MongoClient
+
+from saferetry._retry.reaper import reap_abandoned
+from saferetry._retry.transaction_tag import TransactionTag
+from saferetry._steps import run
+from tests.support import eventually
+from tests.support.service import sync_only
+
+
+@sync_only
+@pytest.mark.parametrize("ending", ["commitTransaction", "abortTransaction"])
+async def test_only_an_open_transaction_is_killed_and_only_once(
+    service, cluster, login, monkeypatch, ending
+):
+    monkeypatch.setattr("saferetry._retry.reaper._REAP_INTERVAL", 0)
+    service.plain_db.create_collection("c")
+    transaction = {"txnNumber": Int64(1), "autocommit": False}
+    tag = {"level": "local", "afterClusterTime": TransactionTag.for_call("app", "0" * 32).encode()}
+    insert = {"insert": "c", "documents": [{}], "startTransaction": True, "readConcern": tag}
+    with MongoClient(cluster.uri(router=0), **login) as client:
+        ended, abandoned = (client.start_session(causal_consistency=False) for _ in range(2))
+        for session in (ended, abandoned):
+            client[service.db.name].command(insert | transaction, session=session)
+        client.admin.command(ending, session=ended, **transaction)
+    service.sleep(0.2)  # beyond the reaper's tolerance for the server's clocks
+
+    def reap():
+        run(reap_abandoned(service.client, 0))
+        return [command["killSessions"] for command in service.log.commands("killSessions")]
+
+    eventually(reap)
+    assert reap() == [[abandoned.session_id]]
