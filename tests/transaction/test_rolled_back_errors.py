@@ -7,6 +7,7 @@ from pymongo import MongoClient
 from pymongo.errors import DuplicateKeyError
 
 from saferetry import App
+from tests.support import random_name
 from tests.support.driving import done
 from tests.support.replica_set import ReplicaSet
 
@@ -27,7 +28,7 @@ async def test_an_insert_that_collided_with_a_rolled_back_document_is_not_lost(a
             lag.close()
             servers.primary()
 
-        @App("shop", client, database="shop").once(key="key")
+        @App(random_name("app"), client, database="shop").once(key="key")
         @api.function
         async def handle(key):
             nonlocal runs
