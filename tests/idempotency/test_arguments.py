@@ -44,11 +44,14 @@ async def test_arguments_are_restored_after_cancellation(service):
     async def refund(key: str, orders: list[int]) -> None:
         while orders:
             await service.insert(orders.pop())
-        await asyncio.sleep(0.3 if service.runs == 1 else 0)
+        if service.runs == 1:
+            timeout.reschedule(0)
+            await asyncio.Event().wait()
 
     orders = [1, 2, 3]
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(refund("k", orders), 0.2)
+        async with asyncio.timeout(None) as timeout:
+            await refund("k", orders)
     await refund("k", orders)
     assert service.stored() == [1, 2, 3]
 
