@@ -22,7 +22,7 @@ from tests.support import eventually
 from tests.support.replica_set import ReplicaSet
 from tests.support.sharded import ShardedCluster
 
-_OUTAGE_INTERVAL = 15.0  # seconds between the end of an outage and the next one
+_OUTAGE_INTERVAL = 25.0  # seconds between the end of an outage and the next one
 _MIGRATION_INTERVAL = 3.0  # seconds
 _MIGRATION_TIMEOUT = 10.0  # seconds
 _REPLICATION_LAG = 3.0  # seconds; several of the workers' socket timeouts
