@@ -27,6 +27,7 @@ from pymongo.errors import (
 RETRYABLE_WRITE_LABEL = "RetryableWriteError"
 TRANSIENT_TRANSACTION_LABEL = "TransientTransactionError"
 UNKNOWN_COMMIT_LABEL = "UnknownTransactionCommitResult"
+RETRYABLE_LABEL = "RetryableError"
 OVERLOADED_LABEL = "SystemOverloadedError"
 
 

@@ -71,8 +71,6 @@ async def test_every_named_code_is_blamed_retried_or_raised(service):
         reply = {event.command_name: event.failure for event in service.log.failures}["insert"]
         if code in REQUEST_CODES:
             expected[code] = "blamed"
-        elif "SystemOverloadedError" in (labels := reply.get("errorLabels", ())):
-            expected[code] = "done" if "RetryableError" in labels else "raised"  # as in PyMongo
         elif "code" not in reply or is_transient(OperationFailure("", reply["code"], reply)):
             expected[code] = "done"  # for some codes the server closes the connection
         else:

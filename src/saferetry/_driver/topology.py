@@ -36,6 +36,11 @@ def election_id_of(client: AnyClient) -> ObjectId | None:
     return next((server.election_id for server in servers_of(client)), None)
 
 
+def has_failed_over(client: AnyClient, since: ObjectId | None) -> bool:
+    """Return whether a replica set has had an election after the one with this id."""
+    return since is not None and election_id_of(client) not in (None, since)
+
+
 def is_standalone(client: AnyClient) -> bool:
     """Return whether a client is connected to a standalone server."""
     return any(server.server_type_name == "Standalone" for server in servers_of(client))

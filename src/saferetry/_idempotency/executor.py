@@ -16,6 +16,7 @@ from pymongo.errors import OperationFailure, PyMongoError
 
 from saferetry import events
 from saferetry._driver.binding import bound_session, transaction_of
+from saferetry._driver.topology import election_id_of, has_failed_over
 from saferetry._driver.types import Document
 from saferetry._error_codes import (
     TRANSACTION_LIMITS,
@@ -96,6 +97,7 @@ class Executor:
                 self._emit("done" if self._attempts else "skipped")
                 return self._invocation.result_of(record)
 
+            election_id = election_id_of(self._store.client)
             outcome = yield from self._attempt()
             if isinstance(outcome, Committed):
                 self._emit("done")
@@ -108,7 +110,11 @@ class Executor:
             if record is not None:
                 self._emit("done")
                 return self._invocation.result_of(record)
-            if isinstance(outcome, Failed):
+            if isinstance(outcome, Failed) and has_failed_over(self._store.client, election_id):
+                # The failure may rest on data that has been rolled back.
+                if not self._may_retry(outcome.error, needs_budget=self._attempts > 1):
+                    raise self._with_unknown_outcome(outcome.error)
+            elif isinstance(outcome, Failed):
                 yield from self._handle_failure(outcome)
             elif not needs_backoff:
                 raise self._with_unknown_outcome(outcome.error)

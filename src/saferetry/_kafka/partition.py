@@ -12,6 +12,7 @@ from confluent_kafka import Message
 from pymongo.errors import PyMongoError
 
 from saferetry import events
+from saferetry._driver.topology import election_id_of, has_failed_over
 from saferetry._driver.types import AnyClient
 from saferetry._error_codes import code_of, infrastructure_cause, is_overloaded, is_transient
 from saferetry._idempotency.attempt import Attempt, replay_keeps_diverging
@@ -74,6 +75,7 @@ class Partition:
         self._run_steps = run_steps
         self._dead_letters = dead_letters
         self._is_revoked = False
+        self._election_id = election_id_of(client)  # as of the start of the current batch
         self._budget = RetryBudget(0.0)
         # The first unprocessed offset. It runs ahead of the stored one if handlers write nothing.
         self._position = store.next_offset or 0
@@ -183,6 +185,7 @@ class Partition:
 
     def _process_batch(self) -> None:
         """Run the next batch. A message is blamed for an error only if it was alone in it."""
+        self._election_id = election_id_of(self._client)
         messages = self.buffer.peek(self._batch_size)
         if self.topic.takes_list:
             deliveries = [Delivery(messages, offset_of(messages[-1]))]
@@ -286,7 +289,10 @@ class Partition:
             # The program is at fault, not the message.
             raise exc
         self._emit("failed", exc)
+        # This majority write also makes what the handler saw durable, unless the primary changed.
         self._count_failure(message, exc)
+        if has_failed_over(self._client, self._election_id):
+            return  # the cause may have been rolled back, so the message is tried again
         if self.topic.handler.on_failure is not None:
             self._call_on_failure(self.topic.handler.on_failure, message, exc, attempts)
         elif self.topic.dead_letters is not None:

@@ -39,6 +39,10 @@ class SessionCleanup:
         """The age of the current transaction on the server, which bounds its idle time."""
         return 0.0 if self._opened_at is None else time.monotonic() - self._opened_at
 
+    @property
+    def _is_clean(self) -> bool:
+        return self._opened_at is None and not self._may_have_older_transaction
+
     def on_command(self, connection: Connection) -> None:
         """Note that a command is about to be sent."""
         self._retire_if_reapable()
@@ -50,6 +54,13 @@ class SessionCleanup:
     def on_reply(self) -> None:
         """Note that the server has answered."""
         self._is_awaiting_reply = False
+
+    def on_ended_everywhere(self) -> None:
+        """Note that the server has committed or aborted the transaction on all its participants."""
+        self._retire_if_reapable()
+        self._opened_at = None
+        if self._may_have_older_transaction and not may_be_sharded(self._session.client):
+            self._may_have_older_transaction = False  # on a replica set it was superseded
 
     def restart(self, *, abort_first: bool) -> Steps[None]:
         """Make the next statement start a new transaction.
@@ -70,6 +81,9 @@ class SessionCleanup:
     def release(self) -> Steps[None]:
         """End the transaction and the session, deferring any cancellation or signal."""
         self._retire_if_reapable()
+        if self._is_clean and not self._session.in_transaction:
+            yield self._session.end_session
+            return
         interruption: BaseException | None = None
         # Driver errors are ignored: the client may have been closed.
         with independent_timeout(_RELEASE_TIMEOUT, at_least=0.5), suppress(PyMongoError):
@@ -93,23 +107,26 @@ class SessionCleanup:
             raise interruption
 
     def _end_on_server(self) -> Steps[None]:
-        if self._opened_at is None and not self._may_have_older_transaction:
-            return
-        if not (yield from self._abort()):
+        if self._opened_at is not None:
+            yield from self._try_to_abort()
+        if not self._is_clean:
             yield from self._kill()
-        self._opened_at = None
-        self._may_have_older_transaction = False
+            self._opened_at = None
+            self._may_have_older_transaction = False
 
-    def _abort(self) -> Steps[bool]:
-        """Try `abortTransaction`, and return whether nothing can be open any more."""
-        # It would queue behind a command that is still running.
-        if self._is_awaiting_reply or not is_abortable(self._session):
-            return False
+    def _try_to_abort(self) -> Steps[None]:
+        # The abort would queue behind a running command, and a restarted mongos no longer knows
+        # the participants.
+        is_disconnected = self._connection is None or self._connection.is_closed
+        if self._is_awaiting_reply or is_disconnected or not is_abortable(self._session):
+            return
         try:
             yield from command_in_session(self._session, _ABORT)
         except PyMongoError as exc:
-            return code_of(exc) == Code.NO_SUCH_TRANSACTION and not self._may_have_older_transaction
-        return True
+            if code_of(exc) == Code.NO_SUCH_TRANSACTION:
+                self._opened_at = None
+        else:
+            self.on_ended_everywhere()
 
     def _kill(self) -> Steps[None]:
         """Stop whatever the session is doing, on all shards and through any mongos."""

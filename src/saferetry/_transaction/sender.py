@@ -22,6 +22,7 @@ from saferetry._driver.topology import may_be_sharded
 from saferetry._driver.types import AnySession, Command, Document
 from saferetry._error_codes import (
     OVERLOADED_LABEL,
+    RETRYABLE_LABEL,
     TRANSACTION_LIMITS,
     Code,
     code_of,
@@ -39,19 +40,19 @@ from saferetry._transaction.budget import RetryBudget
 from saferetry._transaction.cleanup import SessionCleanup
 from saferetry._transaction.rejections import RejectionGuard
 from saferetry._transaction.replay import StatementLog
-from saferetry._transaction.state import Lifecycle
+from saferetry._transaction.state import Lifecycle, State
 from saferetry.errors import RefusedInRecordError
 
 _REAP_AFTER = 1.0  # seconds for which a statement is blocked before it runs the reaper
 _WRITE_COMMANDS = ("insert", "update", "delete", "findAndModify", "bulkWrite")
-_ABORTED_EVERYWHERE = (Code.WRITE_CONFLICT, Code.NO_SUCH_TRANSACTION)
 
 _log = logging.getLogger("saferetry")
 
 
 def is_backpressure(exc: BaseException) -> bool:
     """Return whether the server shed a command that the driver has already retried as asked."""
-    return has_label(exc, OVERLOADED_LABEL) and code_of(exc) is not None
+    was_retried = has_label(exc, OVERLOADED_LABEL) and has_label(exc, RETRYABLE_LABEL)
+    return was_retried and code_of(exc) is not None
 
 
 class StatementSender(CommandObserver):
@@ -152,7 +153,9 @@ class StatementSender(CommandObserver):
         yield from self._cleanup.restart(abort_first=True)
 
     def release(self) -> Steps[None]:
-        """Abort the transaction and end its session."""
+        """End the session, and whatever it still has open on the server."""
+        if self._lifecycle.state is State.COMMITTED and not self._session.in_transaction:
+            self._cleanup.on_ended_everywhere()
         yield from self._cleanup.release()
 
     def doom_for_infrastructure(self, exc: BaseException) -> None:
@@ -185,6 +188,9 @@ class StatementSender(CommandObserver):
         budget.longest_transaction = max(budget.longest_transaction, self._cleanup.seconds_open)
         self._cleanup.on_command(connection)
         name = next(iter(command))
+        if name == "commitTransaction" and connection.is_mongos:
+            # The driver omits a read-only transaction's empty token, which another mongos demands.
+            command.setdefault("recoveryToken", {})
         if name in TRANSACTION_ENDS:
             return
         if "startTransaction" in command:
@@ -204,6 +210,8 @@ class StatementSender(CommandObserver):
     def on_reply(self, reply: Document) -> None:
         """Log a reply."""
         self._cleanup.on_reply()
+        if self._rejections.is_sharded and reply.get("code") == Code.WRITE_CONFLICT:
+            self._cleanup.on_ended_everywhere()
         self._log.on_reply(reply)
 
     def _replay_if_needed(self) -> Steps[None]:
@@ -231,8 +239,8 @@ class StatementSender(CommandObserver):
     def _restart(self) -> Steps[None]:
         """Leave the current transaction, aborting it if a replay might not supersede it."""
         may_outlive_replay = self._log.is_empty or may_be_sharded(self._session.client)
-        is_aborted = code_of(self.last_error) in _ABORTED_EVERYWHERE
-        yield from self._cleanup.restart(abort_first=may_outlive_replay and not is_aborted)
+        is_conflict = code_of(self.last_error) == Code.WRITE_CONFLICT  # the server has aborted it
+        yield from self._cleanup.restart(abort_first=may_outlive_replay and not is_conflict)
 
     def _should_resend(self, operation: Operation, exc: BaseException) -> bool:
         """Decide what follows a statement's error; doom the transaction if it cannot continue."""

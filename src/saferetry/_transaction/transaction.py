@@ -94,9 +94,9 @@ class ServerTransaction(Transaction, StatementExecutor):
         try:
             yield from committer.wait_for_clients_write_concern()
         except PyMongoError:
-            yield self.session.end_session
+            yield from self._sender.release()
             raise
-        yield self.session.end_session
+        yield from self._sender.release()
 
     def abort(self, *, succeeded: bool = False) -> Steps[None]:
         """Stop any statement in flight and release the locks, unless the transaction has ended."""
