@@ -1,13 +1,16 @@
 """An infrastructure error pauses or stops a partition, and never fails a message."""
 
+from contextvars import Context
 from typing import Any
 
 import pytest
 from pymongo.errors import OperationFailure, PyMongoError
 
 from saferetry import App
+from saferetry._driver.topology import election_id_of, has_failed_over
 from tests.kafka.shop import Shop
 from tests.support import eventually, fail_command
+from tests.support.elections import hold_election
 
 
 def add_wrapping_handler(shop: Shop, app: App, **options: Any) -> list[int]:
@@ -51,4 +54,22 @@ def test_transient_error_pauses_for_as_long_as_it_lasts(
         eventually(lambda: len(seen) > 12 or shop.stored_offsets, 60)
         end_outage()
         eventually(lambda: shop.stored_offsets, 60)
+    assert shop.effects == ["good"]
+
+
+def test_failure_across_an_election_does_not_dead_letter_the_message(shop, admin):
+    shop.produce(["good"])
+    app = shop.app()
+    elections = []
+
+    @app.topic(shop.name, dead_letters=shop.dead)
+    def add(message) -> None:
+        if not elections:
+            elections.append(election_id_of(app.client))
+            Context().run(hold_election, admin)
+            eventually(lambda: has_failed_over(app.client, elections[0]), 30)
+            raise LookupError  # as if because of a document that has been rolled back
+        app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
+
+    shop.consume(app)
     assert shop.effects == ["good"]

@@ -145,3 +145,16 @@ async def test_one_connection_is_enough_behind_a_load_balancer(
             await done(handle("bad"))
         await done(handle("good"))
     assert service.stored("n") == [1, 1]
+
+
+async def test_read_only_commit_is_recovered_on_another_mongos(service, stock, proxy):
+    proxies = [proxy(router=router, command="commitTransaction", times=1) for router in (0, 1)]
+    hosts = ",".join(f"127.0.0.1:{each.port}" for each in proxies)
+    reconnect(service, f"mongodb://{hosts}/{service.plain_db.name}")
+
+    @service.once()
+    async def handle(key):
+        await done(service.db.c.delete_one({"_id": "absent", "k": 1}))
+
+    await done(handle("k"))
+    assert service.log.sends("commitTransaction") > 1

@@ -10,10 +10,11 @@ import bson
 import pytest
 from bson.codec_options import CodecOptions, TypeRegistry
 from bson.raw_bson import RawBSONDocument
-from pymongo import ReadPreference, UpdateOne
+from pymongo import UpdateOne
 from pymongo.errors import BulkWriteError, DuplicateKeyError
 
 from tests.support.driving import done
+from tests.support.elections import hold_election
 from tests.support.service import Service
 
 ITERABLES = CodecOptions[dict[str, Any]](type_registry=TypeRegistry(fallback_encoder=list))
@@ -150,10 +151,7 @@ async def test_election_after_a_caught_error_reruns_the_handler(service, admin, 
 
     def elect() -> None:
         service.plain_db.c.delete_one({"_id": vanished})  # as a rollback would
-        admin.admin.command("replSetStepDown", 60, force=True)
-        admin.admin.command("replSetFreeze", 0, read_preference=ReadPreference.NEAREST)
-        while not admin.admin.command("hello")["isWritablePrimary"]:
-            pass
+        hold_election(admin)
         service.proxy.arm(command="insert")  # the client learns of the election at once
 
     @service.once()

@@ -9,6 +9,7 @@ from pymongo.errors import DuplicateKeyError
 from saferetry import App
 from tests.support import random_name
 from tests.support.driving import done
+from tests.support.elections import hold_election
 from tests.support.replica_set import ReplicaSet
 
 
@@ -48,3 +49,22 @@ async def test_an_insert_that_collided_with_a_rolled_back_document_is_not_lost(a
 
         assert result == "stored"
         assert other.shop.orders.distinct("_id") == ["k"]
+
+
+async def test_failure_across_an_election_is_not_final(service, admin):
+    service.plain_db.c.insert_one({"_id": "sold out"})
+
+    def roll_back():
+        service.plain_db.c.delete_many({})
+        hold_election(admin)
+        service.proxy.arm(command="find")  # a real rollback closes the connections too
+
+    @service.once()
+    async def handle(key):
+        if await done(service.db.c.find_one("sold out")):
+            Context().run(roll_back)
+            raise LookupError
+        await service.insert(key)
+
+    await done(handle("k"))
+    assert service.stored() == ["k"]

@@ -239,8 +239,7 @@ class StatementSender(CommandObserver):
     def _restart(self) -> Steps[None]:
         """Leave the current transaction, aborting it if a replay might not supersede it."""
         may_outlive_replay = self._log.is_empty or may_be_sharded(self._session.client)
-        is_conflict = code_of(self.last_error) == Code.WRITE_CONFLICT  # the server has aborted it
-        yield from self._cleanup.restart(abort_first=may_outlive_replay and not is_conflict)
+        yield from self._cleanup.restart(abort_first=may_outlive_replay)
 
     def _should_resend(self, operation: Operation, exc: BaseException) -> bool:
         """Decide what follows a statement's error; doom the transaction if it cannot continue."""
