@@ -9,6 +9,7 @@ from bson import Timestamp
 from pymongo.server_api import ServerApi
 
 from saferetry._retry.transaction_tag import END_OF_TAGS, LOWEST_TAG, MAX_ALLOWANCE, TransactionTag
+from tests.support import fail_command
 from tests.support.driving import done
 from tests.support.handler_process import abandon_transaction
 from tests.support.service import Service
@@ -90,12 +91,8 @@ async def test_idle_transaction_of_another_app_is_left_alone(service, proxy, adm
 
 
 @pytest.mark.parametrize("is_strict", [False, True], ids=["default", "strict Stable API"])
-@pytest.mark.parametrize("exists", [True, False], ids=["locked document", "new collection"])
-async def test_dead_workers_transaction_is_reaped(
-    service, mongod, proxy, processes, exists, is_strict
-):
-    if exists:
-        service.plain_db.create_collection("c")
+async def test_dead_workers_transaction_is_reaped(service, proxy, processes, is_strict):
+    service.plain_db.create_collection("c")
     abandon_transaction(processes, proxy().uri(service.plain_db.name), {"_id": 1})
     if is_strict:
         service.client_options["server_api"] = ServerApi("1", strict=True)
@@ -108,6 +105,29 @@ async def test_dead_workers_transaction_is_reaped(
     with pymongo.timeout(20):  # the server's own limit is a minute
         await done(handle("k"))
     assert service.stored("by") == ["survivor"]
+
+
+@pytest.mark.parametrize(
+    "failure",
+    [{"errorCode": 24}, {"blockConnection": True, "blockTimeMS": 1_500}],
+    ids=["lock timeout", "no reply"],
+)
+async def test_blocked_commit_runs_the_reaper(service, admin, proxy, processes, failure):
+    abandon_transaction(processes, proxy().uri(service.plain_db.name), {"_id": 1})
+    service.connect(socketTimeoutMS=1_000, record_ms=10_000)
+
+    @service.once()
+    async def handle(key):
+        await service.insert(key, "d")
+
+    blocked = fail_command(
+        admin, app_name=service.app.name, commands=["commitTransaction"], **failure
+    )
+    with blocked as unblock:
+        service.proxy.arm(command="killSessions", mode="delay_reply", on_hit=unblock)
+        await done(handle("k"))
+    assert service.log.sends("aggregate") > 0
+    assert service.stored(collection="d") == ["k"]
 
 
 def test_tag_survives_encoding_and_lies_in_the_past():

@@ -6,7 +6,7 @@ import time
 from functools import partial
 from itertools import count
 
-from pymongo.errors import OperationFailure, PyMongoError
+from pymongo.errors import NetworkTimeout, OperationFailure, PyMongoError
 
 from saferetry._driver.transaction import commit_again
 from saferetry._driver.types import AnySession
@@ -45,6 +45,8 @@ class Committer:
                 if not is_transient(exc) or is_backpressure(exc) or not self._budget.remaining:
                     raise
                 if exc.has_error_label(UNKNOWN_COMMIT_LABEL):
+                    if isinstance(exc, NetworkTimeout):  # it may be waiting for a lock
+                        yield from self._sender.reap_if_blocked(started)
                     yield Sleep(backoff(attempt))  # only the commit may be repeated
                     continue
                 if not self._log.can_replay:

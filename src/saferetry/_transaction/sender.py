@@ -142,10 +142,14 @@ class StatementSender(CommandObserver):
         if is_overloaded(exc):
             yield Sleep(backoff(attempt, initial=0.1, maximum=1.0))
             return
+        yield from self.reap_if_blocked(started)
+        yield Sleep(backoff(attempt))
+
+    def reap_if_blocked(self, started: float) -> Steps[None]:
+        """Run the reaper if a command that was first sent at this monotonic time is overdue."""
         blocked_seconds = time.monotonic() - started
         if blocked_seconds > _REAP_AFTER:
             yield from reaper.reap_abandoned(self._session.client, blocked_seconds, self._tag)
-        yield Sleep(backoff(attempt))
 
     def suspend(self) -> Steps[None]:
         """Give up the transaction's locks and connection until the next statement replays it."""
