@@ -67,6 +67,7 @@ class RetryLoop(CommandObserver):
 
     _multi_write: MultiWrite | None = None
     _network_error: ConnectionFailure | None = None
+    _first_rejected_login: float | None = None  # monotonic time
 
     # Both stay 0 under `pymongo.timeout` or `timeoutMS`, where the driver retries by itself.
     _retry_seconds = 0.0
@@ -230,7 +231,9 @@ class RetryLoop(CommandObserver):
         code = getattr(exc, "code", None)
         if self._txn_number is None:  # nothing has been sent
             if code in AUTHENTICATION_CODES:
-                is_in_grace = time.monotonic() - self._started < _AUTHENTICATION_GRACE
+                now = time.monotonic()
+                self._first_rejected_login = self._first_rejected_login or now
+                is_in_grace = now - self._first_rejected_login < _AUTHENTICATION_GRACE
                 return self._client_state.has_authenticated and is_in_grace
             return isinstance(exc, ConnectionFailure) and not isinstance(exc, WaitQueueTimeoutError)
         if not self._is_safe_to_resend:
