@@ -316,3 +316,15 @@ async def test_timeout_of_zero_overrides_the_client_timeout(store: Store) -> Non
     with pymongo.timeout(0):
         await done(orders.update_one({"_id": 1}, {"$inc": {"n": 1}}))
     assert (store.proxy.hits, store.log.sends("update")) == (1, 1)
+
+
+async def test_rejected_login_is_retried_however_long_connecting_took(store, login, monkeypatch):
+    monkeypatch.setattr("saferetry._retry.loop._AUTHENTICATION_GRACE", 0.1)
+    orders = store.orders(**login, maxIdleTimeMS=1)
+    await done(orders.find_one())
+    await store.sleep(0.01)  # the connection expires
+    with store.fail(
+        "saslStart", "saslContinue", times=1, errorCode=18, blockConnection=True, blockTimeMS=200
+    ):
+        await done(orders.insert_one({}))
+    assert store.log.sends("insert") == 1
