@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import cast
 
+from bson import ObjectId
 from confluent_kafka import Message
 from pymongo.errors import PyMongoError
 
@@ -75,7 +76,7 @@ class Partition:
         self._run_steps = run_steps
         self._dead_letters = dead_letters
         self._is_revoked = False
-        self._election_id = election_id_of(client)  # as of the start of the current batch
+        self._election_id: ObjectId | None = None  # as of the start of the current batch
         self._budget = RetryBudget(0.0)
         # The first unprocessed offset. It runs ahead of the stored one if handlers write nothing.
         self._position = store.next_offset or 0
