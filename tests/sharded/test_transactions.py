@@ -99,15 +99,19 @@ async def test_failed_nested_call_releases_its_lock_on_another_shard(service, st
         await done(service.db.c.update_one(ON_B, INCREMENT))
         raise HandlerError
 
+    def write_on_b():
+        with stock.database.client.start_session() as session, session.start_transaction():
+            stock.update_one(ON_B, {"$inc": {"n": 5}}, session=session)  # a lock would conflict
+
     @service.once()
     async def outer(key):
         await done(service.db.c.update_one(ON_A, INCREMENT))
         with suppress(HandlerError):
             await done(inner(key))
+        await done(service.db.c.find_one(ON_A))  # replays the transaction
+        Context().run(write_on_b)
 
     await done(outer("k"))
-    with stock.database.client.start_session() as session, session.start_transaction():
-        stock.update_one(ON_B, {"$inc": {"n": 5}}, session=session)  # a lock would be a conflict
     assert service.stored("n") == [1, 5]
 
 
