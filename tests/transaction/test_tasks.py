@@ -37,6 +37,7 @@ async def test_commit_waits_for_writes_of_unawaited_tasks(service):
     for key in range(5):
         await handle(key)
         assert len(service.stored()) == 4 * (key + 1)
+        assert service.plain_db.saferetry_records.count_documents({}) == key + 1
 
 
 @async_only
