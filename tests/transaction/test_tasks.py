@@ -122,3 +122,21 @@ async def test_write_by_a_task_of_a_failed_call_is_refused(service):
     has_failed.set()
     with pytest.raises(RefusedInRecordError, match="let it wait for its tasks"):
         await tasks[0]
+
+
+@async_only
+async def test_commit_waits_for_consecutive_writes_of_unawaited_tasks(service):
+    tasks = []
+
+    async def write():
+        for number in range(8):
+            await service.insert(number)
+
+    @service.once()
+    async def handle(key):
+        tasks.append(asyncio.create_task(write()))
+
+    await handle("k")
+    await asyncio.gather(*tasks)
+    assert service.log.names()[-1] == "commitTransaction"
+    assert service.stored() == list(range(8))
