@@ -96,12 +96,21 @@ class Worker:
         assigned = [plan for plan in plans if job.worker in plan.positions]
         return sorted(assigned, key=lambda plan: plan.positions[job.worker])
 
+    async def _log_in(self) -> None:
+        """Log in once: until then, a client takes an injected rejection for a wrong password."""
+        while True:
+            with contextlib.suppress(PyMongoError):
+                await resolve(self._shop.database.orders.find_one())
+                return
+
     def _run_threads(self) -> None:
+        run_sync(self._log_in())
         mongoengine.connect("tenant", mongo_client_class=lambda **_: self._shop.database.client)
         with ThreadPoolExecutor(_CONCURRENCY) as pool:
             list(pool.map(run_sync, [self._consume() for _ in range(_CONCURRENCY)]))
 
     async def _run_tasks(self) -> None:
+        await self._log_in()
         while True:
             with contextlib.suppress(PyMongoError):
                 await beanie.init_beanie(database=self._shop.database, document_models=[Parcel])
