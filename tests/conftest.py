@@ -1,4 +1,4 @@
-"""Fixtures for a real mongod, and a hook that fails the run if any test is skipped."""
+"""Fixtures for a real mongod, and hooks that select tests and fail the run if any is skipped."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 from pymongo import MongoClient
 
 from tests.support import CommandLog, Mongod, Proxy, random_name
+from tests.support.broker import uses_embedded_broker
 
 RawClient = MongoClient[dict[str, Any]]
 
@@ -71,6 +72,19 @@ def proxy(mongod: Mongod) -> Iterator[Callable[..., Proxy]]:
 def reset_log_level() -> None:
     """Reset the root logger to WARNING, because the worker in the Celery test changes it."""
     logging.getLogger().setLevel(logging.WARNING)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Register the marker for tests that the embedded broker cannot run."""
+    config.addinivalue_line("markers", "apache_kafka: needs Apache Kafka; see `make test-kafka`")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Deselect the tests that need Apache Kafka when the broker is the embedded one."""
+    if uses_embedded_broker():
+        deselected = [item for item in items if item.get_closest_marker("apache_kafka")]
+        config.hook.pytest_deselected(items=deselected)
+        items[:] = [item for item in items if item not in deselected]
 
 
 @pytest.hookimpl(trylast=True)

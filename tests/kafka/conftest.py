@@ -51,5 +51,5 @@ def shop(open_shop: Callable[..., Shop]) -> Shop:
 @pytest.fixture
 def own_kafka() -> Iterator[Broker]:
     """A dedicated broker, which the test may pause or stop."""
-    with Broker() as broker:
+    with Broker(dedicated=True) as broker:
         yield broker

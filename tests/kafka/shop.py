@@ -23,6 +23,15 @@ FAST_JOIN_SETTINGS = {
     "heartbeat.interval.ms": 500,
     "log_level": 0,
 }
+GROUP_PROTOCOLS = ("classic", "consumer")
+
+
+def consumer_settings(kafka: Broker, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a consumer that joins quickly under either group protocol."""
+    # Under the consumer protocol the broker sets the timeouts, and librdkafka refuses ours.
+    is_classic = options.get("group.protocol", "classic") == "classic"
+    defaults = FAST_JOIN_SETTINGS if is_classic else {"log_level": 0}
+    return {"bootstrap.servers": kafka.address, **defaults, **options}
 
 
 class Shop:
@@ -76,10 +85,7 @@ class Shop:
     def run(self, app: App, **options: Any) -> None:
         """Run an app in this thread until it stops."""
         workers = options.pop("workers", 1)
-        app.run(
-            {"bootstrap.servers": self.kafka.address, **FAST_JOIN_SETTINGS, **options},
-            workers=workers,
-        )
+        app.run(consumer_settings(self.kafka, options), workers=workers)
 
     @contextmanager
     def running(self, app: App, **options: Any) -> Iterator[Future[None]]:

@@ -1,35 +1,87 @@
-"""A disposable broker: Tansu, which implements the Kafka protocol and stores data in memory."""
+"""Disposable Kafka brokers: Apache Kafka, or the embedded Tansu, which needs no Java.
+
+Two environment variables choose what `Broker()` is:
+
+    KAFKA_SERVER=apache  Start Apache Kafka instead of Tansu.
+    KAFKA=host:port      Use a running broker, unless the test needs a dedicated one.
+
+Either of them selects the tests that are marked `apache_kafka`.
+"""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Mapping
+from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
-from confluent_kafka import KafkaError, Message, Producer
-from confluent_kafka.admin import AdminClient
+from confluent_kafka import KafkaError, KafkaException, Message, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, OffsetSpec
 from confluent_kafka.cimpl import NewTopic
 
 from saferetry._demo.process import LabError, Process, free_port
+from tests.support import eventually
+from tests.support.kraft import KraftCluster
 
-_VARIABLE = "KAFKA"
-_TIMEOUT = 10.0  # seconds
+_TIMEOUT = 60.0  # seconds
 _ANY_PARTITION = -1  # The producer derives the partition from the key.
 
 
-class Broker:
-    """A context manager that runs a Kafka broker on 127.0.0.1.
+def uses_embedded_broker() -> bool:
+    """Return whether `Broker()` is Tansu."""
+    return not os.environ.get("KAFKA") and _server_class() is Tansu
 
-    Set KAFKA=host:port to use an external broker instead, which cannot be killed, restarted or
-    paused. Consumers with `session.timeout.ms=2000` and `heartbeat.interval.ms=500` join their
-    group in about a second.
+
+def _server_class() -> type[Tansu | KraftCluster]:
+    match os.environ.get("KAFKA_SERVER") or "embedded":
+        case "embedded":
+            return Tansu
+        case "apache":
+            return KraftCluster
+        case other:
+            raise LabError(f"KAFKA_SERVER must be 'apache' or 'embedded', not {other!r}")
+
+
+class Tansu:
+    """The process of the embedded broker, which stores its data in memory."""
+
+    def __init__(self) -> None:
+        self._port = free_port()
+        self.address = f"127.0.0.1:{self._port}"
+        self._running = ExitStack()
+
+    def start(self, folder: Path) -> None:
+        """Start the process without any data."""
+        self._process = Process(_command(self._port), folder / "log")
+        self._process.start()
+        self._running.callback(self._process.kill)
+        self._process.wait_for_port(self._port, _TIMEOUT)
+
+    def kill(self) -> None:
+        """Crash the process."""
+        self._running.close()
+
+    def pause(self) -> AbstractContextManager[None]:
+        """Suspend the process."""
+        return self._process.pause()
+
+
+class Broker:
+    """A context manager that runs a Kafka broker on 127.0.0.1, and produces messages to it.
+
+    Consumers with `session.timeout.ms=2000` and `heartbeat.interval.ms=500` join their group in
+    about a second.
+
+    Args:
+        server: The cluster to run, instead of what the environment chooses.
+        dedicated: Ignore KAFKA, because the test stops the broker or uses fixed names.
 
     Attributes:
-        address: The bootstrap server as "host:port".
+        address: The bootstrap servers as "host:port".
+        admin: An admin client.
 
     Example:
         with Broker() as kafka:
@@ -37,22 +89,24 @@ class Broker:
             kafka.produce("orders", b"a book", key=b"7")
     """
 
-    def __init__(self) -> None:
-        self._port = free_port()
-        self._external_address = os.environ.get(_VARIABLE)
-        self.address = self._external_address or f"127.0.0.1:{self._port}"
+    def __init__(self, server: KraftCluster | None = None, *, dedicated: bool = False) -> None:
+        self._external_address = None if server or dedicated else os.environ.get("KAFKA")
+        self._server = server or _server_class()()
+        self.address = self._external_address or self._server.address
+        self._replicas = len(server.nodes) if server else 1
         self._errors: list[KafkaError] = []
         self._stack = ExitStack()
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
-            if not self._external_address:
+            if self._external_address:
+                self._connect()
+            else:
                 folder = stack.enter_context(TemporaryDirectory(prefix="saferetry-kafka-"))
-                self._tansu = Process(_command(self._port), Path(folder) / "log")
-                stack.callback(self._tansu.kill)
+                self._folder = Path(folder)
+                stack.callback(self.kill)
                 self.restart()
             self._stack = stack.pop_all()
-        self._producer = Producer({"bootstrap.servers": self.address, "log_level": 0})
         return self
 
     def __exit__(
@@ -66,29 +120,53 @@ class Broker:
     def restart(self) -> None:
         """Restart the broker on the same port. All its data is lost, including the topics."""
         self.kill()
-        self._process.start()
-        self._process.wait_for_port(self._port, _TIMEOUT)
+        self._own_server.start(self._folder)
+        self._connect()
 
     def kill(self) -> None:
         """Kill the broker process."""
-        self._process.kill()
+        self._own_server.kill()
 
-    @contextmanager
-    def pause(self) -> Iterator[None]:
+    def pause(self) -> AbstractContextManager[None]:
         """Suspend the broker: connections stay open and data is kept, but it does not respond."""
-        with self._process.pause():
-            yield
+        return self._own_server.pause()
 
     @property
-    def _process(self) -> Process:
+    def _own_server(self) -> Tansu | KraftCluster:
         if self._external_address:
-            raise LabError(f"cannot stop the external broker that {_VARIABLE} names")
-        return self._tansu
+            raise LabError("cannot stop the broker that KAFKA names: use Broker(dedicated=True)")
+        return self._server
 
-    def create_topic(self, name: str, partitions: int = 1) -> None:
-        """Create a topic and wait for the broker to confirm it."""
-        admin = AdminClient({"bootstrap.servers": self.address, "log_level": 0})
-        admin.create_topics([NewTopic(name, partitions, 1)])[name].result(_TIMEOUT)
+    @property
+    def _is_embedded(self) -> bool:
+        return not self._external_address and isinstance(self._server, Tansu)
+
+    def _connect(self) -> None:
+        settings: dict[str, Any] = {"bootstrap.servers": self.address, "log_level": 0}
+        self.admin = AdminClient(settings)
+        # Without idempotence, a change of leader could duplicate or reorder the test's input.
+        self._producer = Producer({**settings, "enable.idempotence": not self._is_embedded})
+
+    def create_topic(
+        self, name: str, partitions: int = 1, config: Mapping[str, str] | None = None
+    ) -> None:
+        """Create a topic and wait until it can be used."""
+        topic = NewTopic(name, partitions, self._replicas, config=dict(config or {}))
+        self.admin.create_topics([topic])[name].result(_TIMEOUT)
+        if not self._is_embedded:
+            # The controller confirms a topic before the brokers know it.
+            eventually(lambda: self._has_leaders(name, partitions), _TIMEOUT)
+
+    def _has_leaders(self, topic: str, partitions: int) -> bool:
+        if len(self._producer.list_topics(topic, _TIMEOUT).topics[topic].partitions) < partitions:
+            return False
+        request = {TopicPartition(topic, each): OffsetSpec.latest() for each in range(partitions)}
+        try:
+            for answer in self.admin.list_offsets(request, request_timeout=5).values():
+                answer.result()
+        except KafkaException:
+            return False
+        return True
 
     def produce(
         self,

@@ -6,7 +6,7 @@ from tests.support.broker import Broker
 
 
 def test_broker_works_after_a_pause_and_loses_its_topics_on_restart():
-    with Broker() as kafka:
+    with Broker(dedicated=True) as kafka:
         kafka.create_topic("orders", 3)
         with kafka.pause():
             pass

@@ -125,6 +125,12 @@ class Process:
         if self._popen is not None:
             self._popen.wait()
 
+    def terminate(self, timeout: float) -> None:
+        """Send SIGTERM, and wait up to `timeout` seconds for the process to exit."""
+        self._signal(signal.SIGTERM)
+        if self._popen is not None:
+            self._popen.wait(timeout)
+
     def _signal(self, number: signal.Signals) -> None:
         if self._popen is not None:
             self._popen.send_signal(number)

@@ -1,0 +1,85 @@
+"""Downloads Apache Kafka's Maven artifacts into the user's cache, and runs their classes."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+from filelock import FileLock
+from platformdirs import user_cache_path
+
+from saferetry._demo.process import LabError
+
+_POM = Path(__file__).with_name("kafka-pom.xml")
+_COPY_DEPENDENCIES = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
+# A broker lives for minutes and shares few cores with the tests, so start-up cost matters most.
+_JVM_OPTIONS = (
+    "-XX:TieredStopAtLevel=1",
+    "-XX:+UseSerialGC",
+    "-XX:-UsePerfData",
+    "-Xms256m",
+    "-Xmx1g",
+    "-Djava.net.preferIPv4Stack=true",
+    "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
+)
+
+
+def java_command(main_class: str, *arguments: str) -> list[str]:
+    """Return the command that runs a class of Kafka, which is downloaded on first use.
+
+    Raises:
+        LabError: Java or Maven is missing, or the download failed.
+    """
+    java = _find_program("java", "Java 17 or later")
+    return [java, *_JVM_OPTIONS, "-cp", str(_libraries() / "*"), main_class, *arguments]
+
+
+def run_tool(command: list[str], purpose: str) -> None:
+    """Run a command, and raise a `LabError` with its output if it fails."""
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise LabError(f"could not {purpose}:\n{result.stdout}{result.stderr}")
+
+
+def _libraries() -> Path:
+    digest = hashlib.sha256(_POM.read_bytes()).hexdigest()[:12]
+    folder = user_cache_path("saferetry", ensure_exists=True) / f"kafka-{digest}"
+    complete = folder / ".complete"
+    with FileLock(folder.with_suffix(".lock")):
+        if not complete.exists():
+            maven = _find_program("mvn", "Maven")
+            print(f"Downloading Apache Kafka with Maven into {folder}", file=sys.stderr)
+            shutil.rmtree(folder, ignore_errors=True)
+            folder.mkdir()
+            pom = shutil.copy(_POM, folder)
+            command = [maven, "--batch-mode", "--quiet", f"--file={pom}", _COPY_DEPENDENCIES]
+            options = ["-DincludeScope=runtime", f"-DoutputDirectory={folder}"]
+            run_tool([*command, *options], "download Apache Kafka")
+            complete.touch()
+    return folder
+
+
+def _find_program(name: str, product: str) -> str:
+    path = shutil.which(name)
+    if path is None:
+        raise LabError(
+            f"the tests on Apache Kafka need {product}, but `{name}` is not on the PATH: "
+            "install it, or run `make test`, which uses an embedded broker"
+        )
+    return path
+
+
+def main() -> None:
+    """Download Kafka if necessary, or exit with the reason why it cannot run."""
+    try:
+        command = java_command("kafka.tools.StorageTool", "random-uuid")
+        run_tool(command, "run Apache Kafka, which needs Java 17 or later")
+    except LabError as exc:
+        sys.exit(str(exc))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,158 @@
+"""The processes of a disposable Apache Kafka cluster in KRaft mode, on 127.0.0.1."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from confluent_kafka import KafkaException
+from confluent_kafka.admin import AdminClient, ClusterMetadata
+
+from saferetry._demo.process import LabError, Process, free_port
+from tests.support.kafka_distribution import java_command, run_tool
+
+_TIMEOUT = 120.0  # seconds
+_CLUSTER_ID = "c2FmZXJldHJ5LWthZmthMQ"  # any 16 bytes, in Base64
+_PROPERTIES = {
+    "process.roles": "broker,controller",
+    "controller.listener.names": "CONTROLLER",
+    "auto.create.topics.enable": "false",
+    # Groups form and expel their members quickly.
+    "group.initial.rebalance.delay.ms": 0,
+    "group.min.session.timeout.ms": 1_000,
+    "group.consumer.min.session.timeout.ms": 1_000,
+    "group.consumer.session.timeout.ms": 6_000,
+    "group.consumer.min.heartbeat.interval.ms": 500,
+    "group.consumer.heartbeat.interval.ms": 500,
+    # Retention and compaction take effect within seconds.
+    "log.initial.task.delay.ms": 0,
+    "log.retention.check.interval.ms": 1_000,
+    "log.cleaner.backoff.ms": 1_000,
+    # A small footprint.
+    "log.cleaner.dedupe.buffer.size": 4 << 20,
+    "log.index.size.max.bytes": 1 << 20,
+    "num.network.threads": 1,
+    "num.io.threads": 2,
+    "offsets.topic.num.partitions": 1,
+    "transaction.state.log.num.partitions": 1,
+}
+
+
+class KraftNode:
+    """One process that is both broker and controller. It keeps its data when it is stopped.
+
+    Attributes:
+        id: Its `node.id`.
+        address: Its plaintext listener as "host:port".
+        controller_address: Its controller listener as "host:port".
+    """
+
+    def __init__(self, node_id: int) -> None:
+        self.id = node_id
+        self._port = free_port()
+        self.address = f"127.0.0.1:{self._port}"
+        self.controller_address = f"127.0.0.1:{free_port()}"
+
+    def format(self, folder: Path, properties: Mapping[str, object]) -> None:
+        """Write the configuration and empty storage. `listeners` adds to the node's own."""
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir()
+        listeners = f"PLAINTEXT://{self.address},CONTROLLER://{self.controller_address}"
+        if "listeners" in properties:
+            listeners += f",{properties['listeners']}"
+        own = {"node.id": self.id, "log.dirs": folder / "data", "listeners": listeners}
+        file = folder / "server.properties"
+        file.write_text(
+            "".join(f"{name}={value}\n" for name, value in {**properties, **own}.items())
+        )
+        options = (f"--cluster-id={_CLUSTER_ID}", f"--config={file}")
+        run_tool(java_command("kafka.tools.StorageTool", "format", *options), "format Kafka's log")
+        self.process = Process(java_command("kafka.Kafka", str(file)), folder / "log")
+
+    def start(self) -> None:
+        """Start the stopped node, and wait until it is ready."""
+        self.process.start()
+        self.wait_until_ready()
+
+    def stop(self) -> None:
+        """Shut down in a controlled way, which hands over the leadership of its partitions."""
+        self.process.terminate(_TIMEOUT)
+
+    def kill(self) -> None:
+        """Crash the node."""
+        self.process.kill()
+
+    def restart(self) -> None:
+        """Stop and start the node, as one step of a rolling restart."""
+        self.stop()
+        self.start()
+
+    def wait_until_ready(self) -> None:
+        """Wait until the node serves clients and all its replicas are in sync."""
+        self.process.wait_for_port(self._port, _TIMEOUT)
+        admin = AdminClient({"bootstrap.servers": self.address, "log_level": 0})
+        deadline = time.monotonic() + _TIMEOUT
+        while time.monotonic() < deadline:
+            self.process.check_running()
+            with suppress(KafkaException):
+                if self._is_in_sync(admin.list_topics(timeout=5)):
+                    return
+            time.sleep(0.1)
+        raise LabError(f"Kafka is not ready after {_TIMEOUT:g} s:\n{self.process.log_tail()}")
+
+    def _is_in_sync(self, metadata: ClusterMetadata) -> bool:
+        return self.id in metadata.brokers and all(
+            self.id in partition.isrs
+            for topic in metadata.topics.values()
+            for partition in topic.partitions.values()
+            if self.id in partition.replicas
+        )
+
+
+class KraftCluster:
+    """Nodes that all replicate every topic. A majority of them must acknowledge a write.
+
+    Attributes:
+        nodes: The nodes, indexed by their id.
+        address: The bootstrap servers.
+    """
+
+    def __init__(self, size: int = 1, properties: Mapping[str, object] | None = None) -> None:
+        self.nodes = [KraftNode(node_id) for node_id in range(size)]
+        self.address = ",".join(node.address for node in self.nodes)
+        voters = ",".join(f"{node.id}@{node.controller_address}" for node in self.nodes)
+        majority = size // 2 + 1
+        self._properties = {
+            **_PROPERTIES,
+            "controller.quorum.voters": voters,
+            "offsets.topic.replication.factor": size,
+            "transaction.state.log.replication.factor": size,
+            "transaction.state.log.min.isr": majority,
+            "min.insync.replicas": majority,
+            **(properties or {}),
+        }
+        self._running = ExitStack()
+
+    def start(self, folder: Path) -> None:
+        """Start all nodes without any data."""
+        for node in self.nodes:
+            node.format(folder / str(node.id), self._properties)
+            node.process.start()
+            self._running.callback(node.kill)
+        for node in self.nodes:
+            node.wait_until_ready()
+
+    def kill(self) -> None:
+        """Crash all nodes."""
+        self._running.close()
+
+    @contextmanager
+    def pause(self) -> Iterator[None]:
+        """Suspend all nodes."""
+        with ExitStack() as stack:
+            for node in self.nodes:
+                stack.enter_context(node.process.pause())
+            yield
