@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from itertools import count
 from multiprocessing import get_context
 
@@ -77,6 +78,27 @@ def manual_inbox(client: pymongo.MongoClient) -> Workload:
     return call
 
 
+def manual_record(client: pymongo.MongoClient) -> Workload:
+    """Send the five commands of `@app.once` by hand: lookup, two writes, record and commit."""
+    records = client.bench.get_collection("records", read_concern=ReadConcern("majority"))
+    records.create_index("expires", expireAfterSeconds=0)
+
+    def call(number: int) -> None:
+        record_id = {"app": "bench", "handler": "call", "key": str(number)}
+
+        def callback(session: ClientSession) -> None:
+            two_writes(client, number, session)
+            expires = datetime.now(UTC) + timedelta(days=14)
+            record = {"_id": record_id, "result": None, "expires": expires}
+            records.insert_one(record, session=session)
+
+        if records.find_one({"_id": record_id}) is None:
+            with client.start_session(causal_consistency=False) as session:
+                session.with_transaction(callback, ReadConcern("local"), WriteConcern("majority"))
+
+    return call
+
+
 def idempotent_handler(client: MongoClient) -> Workload:
     """Write in a handler that is decorated with `@app.once`."""
 
@@ -88,13 +110,16 @@ def idempotent_handler(client: MongoClient) -> Workload:
 
 
 BASELINE = "plain PyMongo"
+BY_HAND = "the same five commands by hand"
+ONCE = "@app.once"
 # The client class and the workload factory of each variant.
 VARIANTS = {
     BASELINE: (pymongo.MongoClient, client_only),
     "plain PyMongo (noise check)": (pymongo.MongoClient, client_only),
     "saferetry.MongoClient": (MongoClient, client_only),
     "with_transaction and an inbox": (pymongo.MongoClient, manual_inbox),
-    "@app.once": (MongoClient, idempotent_handler),
+    BY_HAND: (pymongo.MongoClient, manual_record),
+    ONCE: (MongoClient, idempotent_handler),
 }
 
 
@@ -132,14 +157,14 @@ def measure(uri: str, rounds: int) -> dict[str, list[Timing]]:
     return timings
 
 
-def print_ratios(timings: dict[str, list[Timing]]) -> None:
-    """Print the median and quartiles of each variant's per-round ratio to the baseline."""
-    legend = f"(relative to {BASELINE}; median and quartiles)"
+def print_ratios(timings: dict[str, list[Timing]], reference: str) -> None:
+    """Print the median and quartiles of each variant's per-round ratio to the reference."""
+    legend = f"(relative to {reference}; median and quartiles)"
     print(f"{'variant':32}{'throughput':>12}{'client CPU':>12}   {legend}")
     for variant, rounds in timings.items():
-        if variant == BASELINE:
+        if variant == reference:
             continue
-        pairs = list(zip(rounds, timings[BASELINE], strict=True))
+        pairs = list(zip(rounds, timings[reference], strict=True))
         speed_ratios = [baseline.wall / timing.wall for timing, baseline in pairs]
         cpu_ratios = [timing.cpu / baseline.cpu for timing, baseline in pairs]
         speed_low, speed, speed_high = statistics.quantiles(speed_ratios, n=4)
@@ -154,7 +179,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=20, help="measurements per variant")
     options = parser.parse_args()
     with Mongod() if options.nodes == 1 else ReplicaSet(options.nodes, proxied=False) as server:
-        print_ratios(measure(server.uri, options.rounds))
+        timings = measure(server.uri, options.rounds)
+    print_ratios(timings, BASELINE)
+    print_ratios({variant: timings[variant] for variant in (BY_HAND, ONCE)}, BY_HAND)
 
 
 if __name__ == "__main__":
