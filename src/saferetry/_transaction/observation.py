@@ -13,6 +13,7 @@ from saferetry._driver.types import Document
 
 # Any other field counts as visible, so an unknown one can only make the handler run again.
 _METADATA = frozenset({"electionId", "operationTime", "opTime", "recoveryToken", "$clusterTime"})
+_PLAIN_WRITE_REPLY = _METADATA | {"n", "nModified", "ok"}
 _COUNTER = re.compile(r"n($|[A-Z])")  # `n`, `nDeleted` and so on
 _MAX_SORTED_DOCUMENTS = 10  # sorting the fields of a larger batch would slow down every read
 _ORDER_NEUTRAL_STAGES = frozenset(
@@ -38,6 +39,8 @@ def observe_reply(
     reply: Document, codec: CodecOptions[Any], *, is_unordered: bool = False
 ) -> Observation | None:
     """Return the hashes of a reply, or None if it cannot be compared."""
+    if _PLAIN_WRITE_REPLY.issuperset(reply):  # the usual case needs no encoding
+        return Observation(hash((reply.get("n"), reply.get("nModified"), reply.get("ok"))))
     content = visible_fields(reply)
     try:
         if "value" in content:

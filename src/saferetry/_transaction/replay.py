@@ -24,6 +24,7 @@ from saferetry._transaction.base import active_scopes
 from saferetry._transaction.observation import (
     Observation,
     has_arbitrary_order,
+    is_from_mongos,
     may_be_from_another_shard,
     may_have_written,
     observe_reply,
@@ -69,7 +70,7 @@ class StatementLog:
         can_replay: whether the log is complete.
         write_counts: how many writes had a match or were rejected, for each of `active_scopes`.
         sent_write: whether any write was sent, even one that failed or was rolled back.
-        written_namespaces: the collections that the writes have targeted.
+        written_namespaces: the collections that writes through mongos have targeted.
     """
 
     def __init__(self, client: AnyClient) -> None:
@@ -187,8 +188,9 @@ class StatementLog:
         scopes = active_scopes.get()
         wrote = not operation.is_read and may_have_written(reply)
         if wrote:
-            self.write_counts.update(scopes)
-        if not operation.is_read:
+            for scope in scopes:
+                self.write_counts[scope] += 1
+        if not operation.is_read and is_from_mongos(exchange.last_reply):
             self.written_namespaces |= operation.namespaces
         if len(self._statements) >= _MAX_STATEMENTS or exchange.observation is None:
             self.can_replay = False

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from contextlib import suppress
 from itertools import count
 
 from saferetry._steps import Sleep, Steps, current_task
@@ -40,7 +39,7 @@ class TicketLock:
     def release(self, ticket: int) -> None:
         """Leave the queue."""
         self._ticket_by_holder.pop(_caller(), None)
-        with suppress(ValueError):
+        if ticket in self._queue:
             self._queue.remove(ticket)
 
     def release_stale(self) -> bool:
@@ -48,6 +47,8 @@ class TicketLock:
 
         That happens when a signal handler raises between two steps of a statement.
         """
+        if not self._ticket_by_holder:
+            return False
         ticket = self._ticket_by_holder.get(_caller())
         if ticket is not None:
             self.release(ticket)
