@@ -1,4 +1,4 @@
-"""Measure Kafka consumer throughput relative to an at-least-once loop on plain PyMongo.
+"""Measure throughput on Apache Kafka relative to an at-least-once loop on plain PyMongo.
 
 The variants alternate, so that a change in machine load affects all of them. The result is the
 median over the rounds.
@@ -25,6 +25,7 @@ from saferetry._demo.mongod import Mongod
 from tests.kafka.shop import FAST_JOIN_SETTINGS
 from tests.support import random_name
 from tests.support.broker import Broker
+from tests.support.kraft import KraftCluster
 from tests.support.replica_set import ReplicaSet
 
 PARTITIONS = 4
@@ -90,16 +91,22 @@ def consume_with_app(
     app = App(topic, client, database="speed")
     store = store_sales if options.get("batch") else store_sale
     call_times = []
+    last_offset = count // PARTITIONS - 1
+    nearly_done = threading.Event()
 
     @app.topic(topic, **options)
     def handle(received: Any) -> None:
         call_times.append(time.perf_counter())
         store(client.speed, received)
+        latest = received[-1] if isinstance(received, list) else received
+        if latest.offset() == last_offset:
+            nearly_done.set()
 
     settings = {"bootstrap.servers": broker, **FAST_JOIN_SETTINGS}
     thread = threading.Thread(target=app.run, args=(settings,), kwargs={"workers": workers})
     thread.start()
     with pymongo.MongoClient(uri) as observer:
+        nearly_done.wait()  # polling earlier would take CPU time from the consumer
         while committed_messages(observer.speed, app_name=topic) < count:
             time.sleep(0.02)
     elapsed = time.perf_counter() - call_times[0]
@@ -161,7 +168,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5, help="measurements per variant")
     options = parser.parse_args()
     logging.disable()
-    with Broker() as broker, Mongod() if options.nodes == 1 else ReplicaSet() as server:
+    server = Mongod() if options.nodes == 1 else ReplicaSet(proxied=False)
+    with Broker(KraftCluster(1)) as broker, server:
         rates = measure(broker, server.uri, options.rounds)
     print_rates(rates)
 
