@@ -174,7 +174,7 @@ def _broker_keeps_metadata(consumer: Consumer, committed: TopicPartition) -> boo
     try:
         consumer.commit(offsets=[probe], asynchronous=False)
     except KafkaException as exc:
-        if is_broker_unavailable(exc):
+        if is_broker_unavailable(exc) and exc.args[0].code() < 0:
             raise
         # This consumer was unresponsive for so long that the partition has been reassigned.
         return False

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import cast
 
-from confluent_kafka import KafkaException, TopicCollection
+from confluent_kafka import KafkaError, KafkaException, TopicCollection
 from confluent_kafka.admin import AdminClient
 
 from saferetry._kafka.retries import is_broker_unavailable
@@ -46,7 +46,7 @@ def describe_cluster(settings: Mapping[str, object], topics: list[str]) -> Clust
         except KafkaException as exc:
             error = exc.args[0]
             details = f"{settings.get('bootstrap.servers')} ({error.name()}, {error.str()})"
-            if is_broker_unavailable(exc):
+            if is_broker_unavailable(exc) and error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                 raise SafeRetryError(f"cannot reach Kafka at {details}") from exc
             raise ConfigurationError(
                 f"cannot read topic {name!r} at {details}: "

@@ -15,8 +15,9 @@ _CONSUMER_OVERRIDES = {
     "auto.offset.reset": "error",
     "enable.auto.commit": False,
     "enable.auto.offset.store": False,
-    "partition.assignment.strategy": "cooperative-sticky",
 }
+# With `group.protocol=consumer` (KIP-848), the broker assigns partitions, always incrementally.
+_CLASSIC_PROTOCOL_OVERRIDES = {"partition.assignment.strategy": "cooperative-sticky"}
 # Log errors only: a producer would warn about every setting that is meant for consumers.
 _PRODUCER_DEFAULTS = {"log_level": 3}
 # The delivery of a dead letter never times out.
@@ -53,7 +54,10 @@ class KafkaConfig:
 
     def for_consumer(self) -> dict[str, object]:
         """Return the settings of the group consumer."""
-        return {**self.settings, **_CONSUMER_OVERRIDES}
+        settings = {**self.settings, **_CONSUMER_OVERRIDES}
+        if str(settings.get("group.protocol")).lower() != "consumer":
+            settings.update(_CLASSIC_PROTOCOL_OVERRIDES)
+        return settings
 
     def for_producer(self) -> dict[str, object]:
         """Return the settings of the dead-letter producer."""

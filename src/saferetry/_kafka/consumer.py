@@ -23,7 +23,7 @@ from saferetry._kafka.dead_letters import DeadLetterProducer
 from saferetry._kafka.messages import offset_of, topic_partition_of
 from saferetry._kafka.offsets import OffsetMovedError
 from saferetry._kafka.partition import Partition
-from saferetry._kafka.retries import retry_until
+from saferetry._kafka.retries import is_transient_kafka_error, retry_until
 from saferetry._kafka.topic import Topic
 from saferetry.errors import ConfigurationError, SafeRetryError
 
@@ -39,13 +39,6 @@ _MAX_POLL_MESSAGES = 500
 # The buffer utilization at which fetching is paused and resumed.
 _PAUSE_ABOVE = 1.0
 _RESUME_AT = 0.5
-
-_HARMLESS_ERRORS = (
-    KafkaError._PARTITION_EOF,
-    KafkaError._TRANSPORT,
-    # The process was suspended for a long time. Kafka will assign partitions to it again.
-    KafkaError._MAX_POLL_EXCEEDED,
-)
 
 _log = logging.getLogger("saferetry")
 
@@ -221,7 +214,7 @@ class GroupConsumer:
                 f"other consumers in the group {self._config.app!r} use a different "
                 "partition.assignment.strategy: stop them first"
             )
-        elif not error.retriable() and error.code() not in _HARMLESS_ERRORS:
+        elif not is_transient_kafka_error(error) and error.code() != KafkaError._PARTITION_EOF:
             raise SafeRetryError(
                 f"Kafka reported a permanent error for {message.topic()!r}: {error.name()}"
             ) from KafkaException(error)
