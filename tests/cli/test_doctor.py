@@ -152,6 +152,25 @@ def test_failed_authentication_does_not_reveal_the_password(auth_server, credent
     assert "server" in required_changes(uri)
 
 
+def test_wrong_password_is_not_blamed_on_the_hosts(auth_server):
+    advice = required_changes(reader_uri(auth_server).replace(ENCODED_PASSWORD, "wrong"))["server"]
+    assert "password" in advice
+    assert "hosts" not in advice
+    assert "authSource=admin" not in advice
+
+
+def test_authSource_is_suggested_if_the_uri_names_another_database(auth_server):
+    uri = reader_uri(auth_server).replace("authSource=admin&", "")
+    assert "add authSource=admin" in required_changes(uri)["server"]
+
+
+@pytest.mark.parametrize("option", ["tlsCAFile", "tlsCertificateKeyFile"])
+@pytest.mark.parametrize("file", ["missing.pem", "invalid.pem", "."])
+def test_unusable_tls_file_is_reported(mongod, tmp_path, option, file):
+    (tmp_path / "invalid.pem").write_text("not a certificate")
+    assert option in required_changes(f"{mongod.uri}&{option}={tmp_path / file}")["server"]
+
+
 def test_configuration_error_is_reported_without_a_traceback(monkeypatch):
     monkeypatch.setattr("sys.argv", ["saferetry", "doctor", "mongodb://127.0.0.1"])
     monkeypatch.setenv("SAFERETRY_RETRY_MS", "soon")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import platform
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from importlib.metadata import version
@@ -11,7 +12,7 @@ from typing import Any
 
 import pymongo
 from pymongo.database import Database
-from pymongo.errors import OperationFailure, PyMongoError
+from pymongo.errors import ConnectionFailure, OperationFailure, PyMongoError
 from pymongo.read_preferences import ReadPreference
 
 from saferetry._cli.server_probe import probe
@@ -93,17 +94,39 @@ def examine(
                 yield from _check_sharding(database)
             if with_probe:
                 yield _run_probe(uri, database.name, f"{versions}, server {server_version}")
-    except (PyMongoError, ValueError) as exc:
-        # Leave out the topology description that follows a server selection error.
-        message = str(exc).partition(", Timeout:")[0]
-        yield Finding(
-            "server",
-            _code_name(exc) or message,
-            "check the URI's hosts, replicaSet and credentials; it may need authSource=admin",
-            is_wrong=True,
-        )
+    except (PyMongoError, ValueError, OSError) as exc:
+        yield _explain_failure(exc, uri)
     if kafka:
         yield _check_kafka(kafka)
+
+
+def _explain_failure(error: Exception, uri: str) -> Finding:
+    """Name the reason why the server could not be examined."""
+    # Leave out the topology description that follows a server selection error.
+    found = _code_name(error) or str(error).partition(", Timeout:")[0]
+    # The driver wraps the OSErrors of the network, and that of an invalid client certificate.
+    if isinstance(error, OSError) or found.startswith("Private key"):
+        found = f"a TLS file cannot be loaded: {error}"
+        change = (
+            "tlsCAFile, tlsCertificateKeyFile and tlsCRLFile must name readable PEM files; "
+            "an encrypted key needs tlsCertificateKeyFilePassword"
+        )
+    elif isinstance(error, OperationFailure) and error.code == Code.AUTHENTICATION_FAILED:
+        found = "authentication failed: the server rejected the user name or the password"
+        change = "correct the user name and password in the URI, and percent-encode them"
+        if "authsource=" in uri.lower():
+            change += "; authSource must be the database in which the user was created"
+        elif re.match(r"mongodb://[^/]+/(?!admin(\?|$))[^?]", uri):
+            change += "; add authSource=admin if the user was created there"
+    elif isinstance(error, OperationFailure):
+        change = "the server rejected a check: look for this error in its log"
+    elif not isinstance(error, ConnectionFailure):
+        change = "correct the URI"
+    elif "SSL" in found:
+        change = "check that the server uses TLS, and that tlsCAFile has its certificate's issuer"
+    else:
+        change = "check that the server is running, and the URI's hosts, replicaSet and tls"
+    return Finding("server", found, change, is_wrong=True)
 
 
 def _is_mongos(hello: _Document) -> bool:
@@ -383,5 +406,5 @@ def _run_probe(uri: str, database: str, versions: str) -> Finding:
 
 def _code_name(error: Exception) -> str | None:
     """Return the `codeName` of a server error, or None for any other error."""
-    details = getattr(error, "details", None) or {}
-    return details.get("codeName")
+    details = getattr(error, "details", None)
+    return details.get("codeName") if isinstance(details, Mapping) else None
