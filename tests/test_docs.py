@@ -15,6 +15,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import get_args
 
+import pymongo
 import pytest
 
 import saferetry
@@ -156,7 +157,7 @@ def test_the_tables_of_the_reference_agree_with_the_code() -> None:
         get_args(events.Kind)
     )
     assert set(re.findall(r"^\| `(\w+Error)` \|", REFERENCE, re.MULTILINE)) == {
-        name for name in vars(errors) if name.endswith("Error")
+        name for name in errors.__all__ if getattr(errors, name).__module__ == errors.__name__
     }
 
 
@@ -186,4 +187,9 @@ def test_no_instruction_installs_saferetry_from_pypi():
 
 
 def test_every_public_name_is_documented() -> None:
-    assert [name for name in saferetry.__all__ if f"saferetry.{name}" not in API + REFERENCE] == []
+    ours = [
+        name
+        for name in saferetry.__all__
+        if getattr(saferetry, name) is not getattr(pymongo, name, None)
+    ]
+    assert [name for name in ours if f"saferetry.{name}" not in API + REFERENCE] == []

@@ -56,7 +56,14 @@ def test_event_is_logged_at_the_level_of_its_kind(
     assert [record.levelname for record in caplog.records] == [level]
 
 
-@pytest.mark.parametrize("kind", [kind for kind in vars(errors).values() if isinstance(kind, type)])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        kind
+        for kind in vars(errors).values()
+        if isinstance(kind, type) and kind.__module__ == errors.__name__
+    ],
+)
 def test_error_is_picklable_and_is_neither_a_pymongo_error_nor_a_value_error(
     kind: type[Exception],
 ) -> None:

@@ -7,6 +7,10 @@ import inspect
 import json
 import subprocess
 import sys
+import tomllib
+from pathlib import Path
+
+import pymongo
 
 import saferetry
 
@@ -24,7 +28,14 @@ OPTIONAL |= {"filelock", "platformdirs", "rattler"}  # for downloading MongoDB
 
 
 def test_every_public_name_has_a_docstring() -> None:
-    assert all(inspect.getdoc(getattr(saferetry, name)) for name in saferetry.__all__)
+    for name in saferetry.__all__:
+        value = getattr(saferetry, name)
+        assert value is getattr(pymongo, name, None) or inspect.getdoc(value)
+
+
+def test_version_is_that_of_the_project() -> None:
+    metadata = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())
+    assert saferetry.__version__ == metadata["project"]["version"]
 
 
 def test_distribution_declares_its_licence() -> None:

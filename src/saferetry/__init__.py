@@ -1,4 +1,54 @@
-"""A drop-in PyMongo client with a safe retry policy, and a decorator for idempotent handlers."""
+"""A drop-in PyMongo client with a safe retry policy, and a decorator for idempotent handlers.
+
+PyMongo's top-level names are exported too, so that `import saferetry as pymongo` works.
+"""
+
+from pymongo import (
+    ASCENDING,
+    DESCENDING,
+    GEO2D,
+    GEOSPHERE,
+    HASHED,
+    MAX_SUPPORTED_WIRE_VERSION,
+    MIN_SUPPORTED_WIRE_VERSION,
+    TEXT,
+    CursorType,
+    DeleteMany,
+    DeleteOne,
+    IndexModel,
+    InsertOne,
+    ReadPreference,
+    ReplaceOne,
+    ReturnDocument,
+    UpdateMany,
+    UpdateOne,
+    WriteConcern,
+    get_version_string,
+    has_c,
+    timeout,
+    version,
+    version_tuple,
+)
+from pymongo import change_stream as change_stream
+from pymongo import client_options as client_options
+from pymongo import client_session as client_session
+from pymongo import collation as collation
+from pymongo import collection as collection
+from pymongo import command_cursor as command_cursor
+from pymongo import cursor as cursor
+from pymongo import database as database
+from pymongo import driver_info as driver_info
+from pymongo import monitoring as monitoring
+from pymongo import operations as operations
+from pymongo import read_concern as read_concern
+from pymongo import read_preferences as read_preferences
+from pymongo import results as results
+from pymongo import server_api as server_api
+from pymongo import server_description as server_description
+from pymongo import topology_description as topology_description
+from pymongo import typings as typings
+from pymongo import uri_parser as uri_parser
+from pymongo import write_concern as write_concern
 
 from saferetry import errors, events
 from saferetry._idempotency.model import Failure
@@ -6,4 +56,38 @@ from saferetry.app import App
 from saferetry.client import AsyncMongoClient, MongoClient
 from saferetry.settings import Settings
 
-__all__ = ["App", "AsyncMongoClient", "Failure", "MongoClient", "Settings", "errors", "events"]
+__version__ = "0.2.0"  # `version` and `version_tuple` are PyMongo's
+
+__all__ = [
+    "ASCENDING",
+    "DESCENDING",
+    "GEO2D",
+    "GEOSPHERE",
+    "HASHED",
+    "MAX_SUPPORTED_WIRE_VERSION",
+    "MIN_SUPPORTED_WIRE_VERSION",
+    "TEXT",
+    "App",
+    "AsyncMongoClient",
+    "CursorType",
+    "DeleteMany",
+    "DeleteOne",
+    "Failure",
+    "IndexModel",
+    "InsertOne",
+    "MongoClient",
+    "ReadPreference",
+    "ReplaceOne",
+    "ReturnDocument",
+    "Settings",
+    "UpdateMany",
+    "UpdateOne",
+    "WriteConcern",
+    "errors",
+    "events",
+    "get_version_string",
+    "has_c",
+    "timeout",
+    "version",
+    "version_tuple",
+]

@@ -1,6 +1,71 @@
-"""The errors that saferetry raises. Those of the driver and of handlers pass through unchanged."""
+"""The errors that saferetry raises. Those of the driver and of handlers pass through unchanged.
+
+PyMongo's errors are exported too, except for its `ConfigurationError`, whose name is taken.
+"""
 
 from __future__ import annotations
+
+from bson.errors import InvalidDocument
+from pymongo.errors import (
+    AutoReconnect,
+    BulkWriteError,
+    ClientBulkWriteException,
+    CollectionInvalid,
+    ConnectionFailure,
+    CursorNotFound,
+    DocumentTooLarge,
+    DuplicateKeyError,
+    EncryptedCollectionError,
+    EncryptionError,
+    ExecutionTimeout,
+    InvalidName,
+    InvalidOperation,
+    InvalidURI,
+    NetworkTimeout,
+    NotPrimaryError,
+    OperationFailure,
+    ProtocolError,
+    PyMongoError,
+    ServerSelectionTimeoutError,
+    WaitQueueTimeoutError,
+    WriteConcernError,
+    WriteError,
+    WTimeoutError,
+)
+
+__all__ = [
+    "AutoReconnect",
+    "BulkWriteError",
+    "ClientBulkWriteException",
+    "CollectionInvalid",
+    "ConfigurationError",
+    "ConnectionFailure",
+    "CursorNotFound",
+    "DocumentTooLarge",
+    "DriverMismatchError",
+    "DuplicateKeyError",
+    "EncryptedCollectionError",
+    "EncryptionError",
+    "ExecutionTimeout",
+    "InvalidDocument",
+    "InvalidName",
+    "InvalidOperation",
+    "InvalidURI",
+    "KeyReusedError",
+    "NetworkTimeout",
+    "NotPrimaryError",
+    "OperationFailure",
+    "ProtocolError",
+    "PyMongoError",
+    "RefusedInRecordError",
+    "RetryRefusedError",
+    "SafeRetryError",
+    "ServerSelectionTimeoutError",
+    "WTimeoutError",
+    "WaitQueueTimeoutError",
+    "WriteConcernError",
+    "WriteError",
+]
 
 
 class SafeRetryError(Exception):

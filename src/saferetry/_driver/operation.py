@@ -20,6 +20,7 @@ from saferetry._steps import Steps
 # What the driver raises when it cannot encode a command or decode a reply.
 CODEC_ERRORS = (BSONError, OverflowError, RecursionError, TypeError, ValueError)
 
+WRITE_COMMANDS = ("insert", "update", "delete", "findAndModify", "bulkWrite")
 TRANSACTION_ENDS = ("commitTransaction", "abortTransaction")
 
 
