@@ -52,6 +52,7 @@ from pymongo import write_concern as write_concern
 
 from saferetry import errors, events
 from saferetry._idempotency.model import Failure
+from saferetry._kafka.typed_message import Message
 from saferetry.app import App
 from saferetry.client import AsyncMongoClient, MongoClient
 from saferetry.settings import Settings
@@ -75,6 +76,7 @@ __all__ = [
     "Failure",
     "IndexModel",
     "InsertOne",
+    "Message",
     "MongoClient",
     "ReadPreference",
     "ReplaceOne",

@@ -21,6 +21,8 @@ from saferetry._idempotency.model import Failure
 from saferetry._idempotency.store import RecordStore
 from saferetry._idempotency.wrapper import DecoratedFunction
 from saferetry._identity.keys import Key, batch_key
+from saferetry._kafka import lag
+from saferetry._kafka.decoding import Decoder
 from saferetry._kafka.topic import Topic
 from saferetry._validation import extra, is_positive_int, require
 from saferetry.client import AsyncMongoClient, MongoClient
@@ -147,6 +149,7 @@ class App:
         self,
         topic: str,
         *,
+        value: object = None,
         together: int = 1,
         batch: bool = False,
         retry_on: Exceptions = (),
@@ -162,11 +165,13 @@ class App:
 
         Args:
             topic: the topic's name. An app has one handler for each topic.
+            value: decodes each payload, so that the handler gets a `saferetry.Message`: a Pydantic
+                model or a dataclass for JSON, a function of the bytes, or a Confluent deserializer.
             together: how many messages may share a transaction. More is faster, but effects outside
                 MongoDB may then be repeated for messages that did not fail.
             batch: pass the handler a list of up to `together` messages (500 by default).
-            retry_on: the handler's own exceptions after which the partition pauses for a second and
-                retries, without limit.
+            retry_on: the handler's own exceptions after which the partition pauses and retries,
+                with exponential backoff and without limit.
             dead_letters: the topic for failed messages. Without it or `on_failure`, a failure ends
                 `run`.
             on_failure: called with a `Failure`; its writes replace those of the failed message.
@@ -213,6 +218,7 @@ class App:
                 transaction or not needs_transaction,
                 f"{handler.origin}: on_failure and together need a transaction",
             )
+            decoder = None if value is None else Decoder(topic, value, is_async=handler.is_async)
             subscription = Topic(
                 name=topic,
                 handler=handler,
@@ -221,6 +227,7 @@ class App:
                 dead_letters=dead_letters,
                 stop_after=stop_after,
                 uses_transaction=transaction,
+                decoder=decoder,
             )
             self._topics.append(subscription)
             return self._register(handler)
@@ -264,7 +271,8 @@ class App:
         runner = Runner(self.name, store.client, store, self._topics, kafka, workers)
         self._runners.append(runner)
         try:
-            runner.run()
+            with lag.reporting(self.name, runner.health):
+                runner.run()
         except BaseException as exc:
             events.emit("stopped", app=self.name, handler=None, seconds=0.0, exc=exc)
             raise

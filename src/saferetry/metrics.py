@@ -1,7 +1,8 @@
-"""Ready-made metrics for Prometheus and OpenTelemetry.
+"""Ready-made metrics for Prometheus and OpenTelemetry, and spans for Kafka messages.
 
-Both get the same two: `saferetry_events_total` by kind, app, handler and error type (see
-`events.Event`), and `saferetry_record_seconds`, the duration of the handler calls that committed.
+Both get the same metrics: `saferetry_events_total` by kind, app, handler and error type (see
+`events.Event`), `saferetry_record_seconds`, the duration of the handler calls that committed, and
+`saferetry_consumer_lag` for each Kafka partition that is assigned to this process.
 Alert on the kinds "gave_up", "failed", "paused" and "stopped".
 """
 
@@ -10,11 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from saferetry import events
+from saferetry import _tracing, events
+from saferetry._kafka import lag
 from saferetry._validation import extra
 
 if TYPE_CHECKING:
-    from opentelemetry.metrics import Meter
+    from opentelemetry.metrics import CallbackOptions, Meter
+    from opentelemetry.trace import TracerProvider
     from prometheus_client import CollectorRegistry
 
 _Labels = dict[str, str]
@@ -22,6 +25,7 @@ _Labels = dict[str, str]
 _BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)  # seconds
 _EVENTS_HELP = "Retries and outcomes of operations and handlers"
 _DURATION_HELP = "Time from a handler's call to its commit"
+_LAG_HELP = "Offsets between the stored one and the last known end of the partition"
 
 
 def to_prometheus(registry: CollectorRegistry | None = None) -> None:
@@ -36,8 +40,19 @@ def to_prometheus(registry: CollectorRegistry | None = None) -> None:
     """
     with extra("prometheus"):
         from prometheus_client import REGISTRY, Counter, Histogram  # noqa: PLC0415 - optional
+        from prometheus_client.core import GaugeMetricFamily  # noqa: PLC0415 - optional
+
+    class LagCollector:
+        def collect(self) -> list[GaugeMetricFamily]:
+            gauge = GaugeMetricFamily(
+                "saferetry_consumer_lag", _LAG_HELP, labels=lag.Labels._fields
+            )
+            for labels, value in lag.snapshot().items():
+                gauge.add_metric(labels, value)
+            return [gauge]
 
     registry = registry or REGISTRY
+    registry.register(LagCollector())
     counter = Counter(
         "saferetry_events", _EVENTS_HELP, ("kind", "app", "handler", "error"), registry=registry
     )
@@ -61,9 +76,13 @@ def to_opentelemetry(meter: Meter | None = None) -> None:
         meter: by default one from the global provider.
     """
     with extra("otel"):
-        from opentelemetry.metrics import get_meter  # noqa: PLC0415 - optional
+        from opentelemetry.metrics import Observation, get_meter  # noqa: PLC0415 - optional
+
+    def observe_lag(_options: CallbackOptions) -> list[Observation]:
+        return [Observation(value, labels._asdict()) for labels, value in lag.snapshot().items()]
 
     meter = meter or get_meter("saferetry")
+    meter.create_observable_gauge("saferetry.consumer.lag", [observe_lag], description=_LAG_HELP)
     counter = meter.create_counter("saferetry.events", description=_EVENTS_HELP)
     histogram = meter.create_histogram(
         "saferetry.record",
@@ -75,6 +94,18 @@ def to_opentelemetry(meter: Meter | None = None) -> None:
         count=lambda labels: counter.add(1, labels),
         observe=lambda labels, seconds: histogram.record(seconds, labels),
     )
+
+
+def trace_messages(tracer_provider: TracerProvider | None = None) -> None:
+    """Record an OpenTelemetry span for each attempt at a Kafka message; it needs the extra `otel`.
+
+    The span continues the trace in the message's headers, is current while the handler runs, and
+    ends with the transaction.
+
+    Args:
+        tracer_provider: by default the global one.
+    """
+    _tracing.enable(tracer_provider)
 
 
 def _export(count: Callable[[_Labels], None], observe: Callable[[_Labels, float], None]) -> None:

@@ -77,6 +77,7 @@ def test_dead_letter_is_the_original_message_with_origin_headers(shop: Shop) -> 
         "saferetry-origin": f"{shop.name}/0/0".encode(),
         "saferetry-app": shop.name.encode(),
         "saferetry-error": b"ValueError",
+        "saferetry-timestamp": str(shop.read(shop.name, 1)[0].timestamp()[1]).encode(),
     }
 
 

@@ -45,7 +45,8 @@ def test_full_disk_stops_the_consumer_at_the_message(shop, admin, transaction):
 def test_transient_error_pauses_for_as_long_as_it_lasts(
     shop, admin, monkeypatch, code, transaction
 ):
-    monkeypatch.setattr("saferetry._kafka.partition._PAUSE_DURATION", 0.0)
+    monkeypatch.setattr("saferetry._kafka.pause._MIN_DURATION", 0.0)
+    monkeypatch.setattr("saferetry._kafka.pause._INITIAL_JITTER", 0.0)
     shop.produce(["good"])
     app = shop.app(record_ms=20, retry_ms=20)
     seen = add_wrapping_handler(shop, app, transaction=transaction)

@@ -14,6 +14,10 @@ from saferetry._driver.binding import current_transaction
 from saferetry._driver.types import AnyClient
 from saferetry._idempotency.model import Committed, Failed, Failure, Outcome
 from saferetry._identity.call import CallIdentity
+from saferetry._kafka.blocking import StepRunner
+from saferetry._kafka.decoding import Decoder, outcome_of
+from saferetry._kafka.messages import offset_of
+from saferetry._kafka.spans import AttemptSpans
 from saferetry._steps import Steps
 from saferetry._transaction.base import Transaction
 from saferetry.errors import ConfigurationError
@@ -28,11 +32,11 @@ class Delivery:
 
     Attributes:
         argument: What the handler is called with.
-        last_offset: The offset of the last message that the call covers.
+        messages: The consumed messages that the call covers.
     """
 
-    argument: Message | list[Message] | Failure
-    last_offset: int
+    argument: object
+    messages: Sequence[Message]
 
 
 class MessageBatch:
@@ -50,6 +54,7 @@ class MessageBatch:
         current_index: The index of the delivery in flight, or of the one that raised.
         next_offset: The offset that follows the last completed delivery.
         attempts: How many times the batch has been started.
+        spans: The spans of the current attempt, which the caller must end.
     """
 
     def __init__(
@@ -64,8 +69,26 @@ class MessageBatch:
         self.current_index = 0
         self.next_offset = 0
         self.attempts = 0
+        self.spans = AttemptSpans(identity.app)
         self._client = client
         self._function = function
+
+    def decode(self, decoder: Decoder, run_steps: StepRunner) -> Outcome | None:
+        """Give the handler's deliveries newly decoded messages; if one fails, return why."""
+        for index, delivery in enumerate(self.deliveries):
+            if isinstance(delivery.argument, Failure):
+                continue
+            self.current_index = index
+            decoded = []
+            for message in delivery.messages:
+                try:
+                    decoded.append(decoder.decode(message, run_steps))
+                except Exception as exc:  # noqa: BLE001 - becomes the outcome
+                    self.spans.start([message])
+                    self.spans.end(exc)
+                    return outcome_of(exc)
+            delivery.argument = decoded if isinstance(delivery.argument, list) else decoded[0]
+        return None
 
     def call(self) -> object:
         """Make one attempt. A slow batch ends early and leaves its remaining messages for later.
@@ -92,14 +115,18 @@ class MessageBatch:
         started_at = time.monotonic()
         for index, delivery in enumerate(self.deliveries):
             self.current_index = index
-            result = yield partial(self._function, delivery.argument)
+            argument = delivery.argument
+            if isinstance(argument, list):
+                argument = argument.copy()  # a retry needs the messages that the handler removes
+            with self.spans.start(delivery.messages):
+                result = yield partial(self._function, argument)
             # Another decorator can hide the kind of function from the check in `@app.topic`.
             if isinstance(result, Coroutine | Generator | AsyncGenerator):
                 raise ConfigurationError(
                     f"{self.identity.handler} returned a {type(result).__name__}, "
                     "so its body has not run"
                 )
-            self.next_offset = delivery.last_offset + 1
+            self.next_offset = offset_of(delivery.messages[-1]) + 1
             if time.monotonic() - started_at > _MAX_DURATION:
                 break
 

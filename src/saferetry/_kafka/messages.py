@@ -16,6 +16,11 @@ def offset_of(message: Message) -> int:
     return cast("int", message.offset())
 
 
+def origin_of(message: Message) -> str:
+    """Return the position of a consumed message as "topic/partition/offset"."""
+    return f"{message.topic()}/{message.partition()}/{message.offset()}"
+
+
 def topic_partition_of(message: Message) -> TopicPartition:
     """Return the partition that a message was consumed from."""
     return TopicPartition(cast("str", message.topic()), cast("int", message.partition()))

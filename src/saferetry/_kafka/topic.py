@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from saferetry._idempotency.handler import Handler
+from saferetry._kafka.decoding import Decoder
 from saferetry._kafka.streak import FailureStreak
 
 
@@ -20,6 +21,7 @@ class Topic:
         dead_letters: The name of the dead-letter topic, if there is one.
         stop_after: The number of consecutive failures that stops the consumer; None for no limit.
         uses_transaction: False for at-least-once processing without a transaction.
+        decoder: Decodes the messages' values; None if the handler takes them as bytes.
         failure_streak: The count of consecutive failures. Set when a run starts, and shared by
             concurrent runs of the app.
     """
@@ -31,4 +33,5 @@ class Topic:
     dead_letters: str | None
     stop_after: int | None
     uses_transaction: bool
+    decoder: Decoder | None = None
     failure_streak: FailureStreak = field(init=False, repr=False, compare=False)
