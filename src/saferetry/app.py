@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import uuid
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
@@ -24,6 +25,7 @@ from saferetry._identity.keys import Key, batch_key
 from saferetry._kafka import lag
 from saferetry._kafka.decoding import Decoder
 from saferetry._kafka.topic import Topic
+from saferetry._retry.client_state import state_of
 from saferetry._validation import extra, is_positive_int, require
 from saferetry.client import AsyncMongoClient, MongoClient
 from saferetry.errors import ConfigurationError
@@ -75,6 +77,8 @@ class App:
         self._topics: list[Topic] = []
         self._runners: list[Runner] = []
         self._store: RecordStore | None = None
+        # Where handler names must be unique: in this app, until it has a database.
+        self._name_scope = uuid.uuid4().hex
         if client is not None:
             self.client = client
 
@@ -97,9 +101,11 @@ class App:
                 f"App {self.name!r} has no database for its idempotency records: name one in the "
                 "client's URI (mongodb://host/shop) or with App(..., database=...)"
             ) from None
+        name_scope = f"{state_of(client).memory_server}/{database}"
         for handler in self._handlers.values():
             handler.check_client(client)
-            handler.naming.claim(self.name, database)
+            handler.naming.claim(self.name, name_scope)
+        self._name_scope = name_scope
         self._store = FormerKeyStore(client, database)
         install_binding()
 
@@ -300,11 +306,9 @@ class App:
 
     def _register(self, handler: Handler) -> Callable[..., Any]:
         """Add a handler, and return the wrapper that routes its calls to `_call`."""
-        database = self._database
         if self._store is not None:
             handler.check_client(self._store.client)
-            database = self._store.database
-        handler.naming.claim(self.name, database)
+        handler.naming.claim(self.name, self._name_scope)
         self._handlers[handler.name] = handler
         return DecoratedFunction(handler.function, partial(self._call, handler))
 
@@ -318,7 +322,7 @@ class App:
     ) -> Any:
         """Run one call of a decorated function; an async handler returns an awaitable."""
         store = self._require_store()
-        handler.naming.check_ownership(self.name, store.database)
+        handler.naming.check_ownership(self.name, self._name_scope)
         bound = handler.bind(instance, args, kwargs)
         try:
             key = handler.key_rule.key_of(bound.arguments, instance)

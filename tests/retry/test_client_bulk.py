@@ -11,6 +11,7 @@ from pymongo import DeleteMany, DeleteOne, InsertOne, UpdateMany, UpdateOne
 from pymongo.errors import AutoReconnect, ClientBulkWriteException
 
 from saferetry._demo.binaries import DEFAULT_SERIES, pinned_mongod
+from saferetry.testing import lose_reply
 from tests.conftest import RawClient
 from tests.support import Mongod, Proxy
 from tests.support.driving import Api, done
@@ -114,3 +115,12 @@ async def test_caller_retry_of_an_idempotent_or_malformed_bulk_is_allowed(store:
     for model in (partial(DeleteMany, {"t": 1}), partial(UpdateMany, {}, {"$typo": {"n": 1}})):
         errors = await retry_in_caller(partial(write, orders, model), Exception, 2)
         assert set(errors) == {"ClientBulkWriteException"}
+
+
+async def test_lose_reply_covers_the_bulkWrite_command(
+    api: Api, server: Mongod, database_name: str
+) -> None:
+    client = api.client(server.uri)
+    with lose_reply(client):
+        await done(client.bulk_write([ADD(upsert=True, namespace=f"{database_name}.c")]))
+    assert await done(client[database_name].c.find_one()) == {"_id": 1, "n": 1}

@@ -20,6 +20,7 @@ class ClientState:
         has_authenticated: whether any operation has had a reply, which proves the credentials.
         last_reap: the monotonic time of the latest search for abandoned transactions.
         reaped: by server, the session ids and `txnNumber`s that were killed but are still listed.
+        memory_server: identifies the data of an in-memory client; empty for a real client.
     """
 
     settings: Settings
@@ -28,6 +29,7 @@ class ClientState:
     has_authenticated: bool = False
     last_reap: float = 0.0
     reaped: dict[Address | None, set[tuple[bytes, int]]] = field(default_factory=dict)
+    memory_server: str = ""
 
 
 def state_of(client: AnyClient) -> ClientState:

@@ -1,6 +1,8 @@
-"""Tools for testing your handlers: an in-memory client, redelivery and lost replies."""
+"""Tools for testing your handlers: an in-memory client, messages, redelivery and lost replies."""
 
-from saferetry.testing._faults import deliver_twice, lose_reply
+from saferetry.testing._lost_replies import lose_reply
+from saferetry.testing._messages import make_message
 from saferetry.testing._mock_client import AsyncMockClient, MockClient
+from saferetry.testing._redelivery import deliver_twice
 
-__all__ = ["AsyncMockClient", "MockClient", "deliver_twice", "lose_reply"]
+__all__ = ["AsyncMockClient", "MockClient", "deliver_twice", "lose_reply", "make_message"]

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import inspect
 import threading
-from collections.abc import AsyncIterator, Callable, Mapping
+import uuid
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import partial
 from itertools import islice
 from typing import Any
 from unittest import mock
 
-import bson
 import wrapt
-from bson.binary import STANDARD
-from bson.codec_options import CodecOptions
 from pymongo.errors import OperationFailure
 
 from saferetry._driver.backend import is_async
@@ -24,22 +22,11 @@ from saferetry._error_codes import Code
 from saferetry._retry.client_state import ClientState
 from saferetry._transaction.base import TransactionProvider
 from saferetry._transaction.budget import RetryBudget
-from saferetry._validation import extra
 from saferetry.client import AsyncMongoClient, MongoClient
 from saferetry.settings import Settings
+from saferetry.testing._mongomock import mongomock, supported_options
 from saferetry.testing._transaction import MemoryTransaction
 
-with extra("testing"):
-    import mongomock
-
-_IGNORED_OPTIONS = (
-    "comment",
-    "hint",
-    "maxTimeMS",
-    "read_concern",
-    "read_preference",
-    "write_concern",
-)
 _WRITE_PREFIXES = ("insert_", "update_", "replace_", "delete_", "bulk_", "find_one_and_")
 _NOT_IN_TRANSACTIONS = (
     "command",
@@ -51,6 +38,7 @@ _NOT_IN_TRANSACTIONS = (
     "server_info",
 )
 _NOT_AWAITED = (
+    "allow_disk_use",
     "batch_size",
     "clone",
     "find",
@@ -67,32 +55,6 @@ _operation_lock = threading.Lock()
 
 # `Any`, so that type checkers accept a mock where a client is expected.
 _ObjectProxy: Any = wrapt.ObjectProxy
-
-
-def _supported(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Drop the options that have no effect in memory, because mongomock rejects them."""
-    return {
-        name: value
-        for name, value in options.items()
-        if value is not None and name not in _IGNORED_OPTIONS
-    }
-
-
-def _patch_mongomock() -> None:
-    """Make mongomock 4.3 accept UUIDs, and the `sort` that PyMongo 4.11 added to bulk updates."""
-    package: Any = mongomock  # its stubs leave out these modules
-    encode = partial(bson.encode, codec_options=CodecOptions(uuid_representation=STANDARD))
-    package.codec_options.CodecOptions = CodecOptions
-    package.collection.BSON = mock.Mock(encode=encode)
-    for method in ("add_update", "add_replace"):
-        wrapt.wrap_function_wrapper(
-            package.collection,
-            f"BulkOperationBuilder.{method}",
-            lambda original, _, args, kwargs: original(*args, **_supported(kwargs)),
-        )
-
-
-_patch_mongomock()
 
 
 class _Adapter(_ObjectProxy):  # type: ignore[misc]  # untyped base
@@ -112,6 +74,9 @@ class _Adapter(_ObjectProxy):  # type: ignore[misc]  # untyped base
 
     def __getitem__(self, key: object) -> Any:
         return self._adapt(self.__wrapped__[key])
+
+    def __repr__(self) -> str:
+        return repr(self.__wrapped__)
 
     def __next__(self) -> Any:
         return next(self.__wrapped__)
@@ -140,7 +105,7 @@ class _Adapter(_ObjectProxy):  # type: ignore[misc]  # untyped base
     ) -> Any:
         """Call a method, in the current handler's transaction if there is one."""
         name = method.__name__
-        operation = partial(method, *args, **_supported(kwargs))
+        operation = partial(method, *args, **supported_options(kwargs))
         transaction = transaction_of(session or bound_session(self._self_client))
         with _operation_lock:
             if isinstance(transaction, MemoryTransaction):
@@ -180,9 +145,12 @@ class MockClient(_Adapter):
 
     def __init__(self, host: str = "mongodb://localhost/test", **options: Any) -> None:
         super().__init__(mongomock.MongoClient(host, **options), self)
-        self._saferetry = ClientState(Settings(record_ms=1_000))
+        self._saferetry = ClientState(Settings(record_ms=1_000), memory_server=uuid.uuid4().hex)
         self.topology_description = mock.Mock(server_descriptions=dict)
         self._self_transactions: list[MemoryTransaction] = []
+
+    def append_metadata(self, driver_info: object) -> None:
+        """Ignore a library's addition to the connection handshake."""
 
     def _new_transaction(self, digest: str, budget: RetryBudget) -> MemoryTransaction:
         return MemoryTransaction(self, digest, budget, self._self_transactions)

@@ -14,9 +14,16 @@ from pymongo.errors import OperationFailure
 from saferetry._driver.types import AnyClient, AnySession, Document
 from saferetry._error_codes import Code, is_transient
 from saferetry._steps import Sleep, Steps
-from saferetry._transaction.base import Transaction, active_scopes
+from saferetry._transaction.base import Transaction, TransactionProvider, active_scopes
 from saferetry._transaction.budget import RetryBudget
 from saferetry._transaction.state import Trigger
+from saferetry.errors import RefusedInRecordError
+
+_REAL_CLIENT = (
+    "the app has an in-memory client, but its handler uses a real one; nothing was sent. Also "
+    "patch the variable that holds the real client, database or collection, as in "
+    'monkeypatch.setattr(your_module, "client", app.client), or use app.client in the handler'
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,9 +54,15 @@ class MemoryTransaction(Transaction):
         self._digest = digest
         self._queue = queue
         self._writes: list[_Write] = []
+        self._refusal: RefusedInRecordError | None = None
 
     def session_for(self, client: AnyClient) -> AnySession | None:
-        return self.session if client is self.session.client else None
+        if client is self.session.client:
+            return self.session
+        if isinstance(client, TransactionProvider):
+            return None  # another in-memory server
+        self._refusal = RefusedInRecordError(_REAL_CLIENT)
+        raise self._refusal
 
     def write_count(self, scope: object) -> int:
         return sum(1 for write in self._writes if scope in write.scopes and write.previous)
@@ -93,6 +106,8 @@ class MemoryTransaction(Transaction):
 
     def join(self) -> Steps[None]:
         yield Sleep(0)
+        if self._refusal is not None:
+            raise self._refusal  # from here, neither the handler nor `on_failure` can hide it
 
     def commit(self) -> Steps[None]:
         self.lifecycle.begin_commit()

@@ -1,0 +1,74 @@
+"""Kafka messages for tests."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import time
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from saferetry._validation import extra
+
+if TYPE_CHECKING:
+    from confluent_kafka import Message
+
+_HeaderValue = str | bytes | None
+
+_offsets = itertools.count()
+
+
+def make_message(
+    value: object = None,
+    *,
+    key: str | bytes | None = None,
+    headers: Mapping[str, _HeaderValue] | Iterable[tuple[str, _HeaderValue]] | None = None,
+    topic: str = "test",
+    partition: int = 0,
+    offset: int | None = None,
+    timestamp: int | None = None,
+) -> Message:
+    """Return a `confluent_kafka.Message` as a consumer would receive it. Needs the `kafka` extra.
+
+    Args:
+        value: bytes, text, or None for a tombstone. Anything else is encoded as JSON, which for
+            models, dataclasses and the like needs Pydantic.
+        key: the message's key.
+        headers: a dict, or pairs of name and value.
+        topic: the topic's name.
+        partition: the partition's number.
+        offset: by default a new one for each message, so that none counts as a redelivery.
+        timestamp: milliseconds since the epoch; by default the present.
+
+    Example:
+        deliver_twice(ship, make_message({"sku": "book"}, key="order-7"))
+    """
+    with extra("kafka"):
+        import confluent_kafka  # noqa: PLC0415 - optional dependency
+
+    pairs = headers.items() if isinstance(headers, Mapping) else headers or ()
+    if timestamp is None:
+        timestamp = int(time.time() * 1000)
+    return confluent_kafka.Message(
+        topic=topic,
+        partition=partition,
+        offset=next(_offsets) if offset is None else offset,
+        key=_encode(key),
+        value=_encode(value),
+        headers=[(name, _encode(content)) for name, content in pairs] or None,
+        timestamp=(confluent_kafka.TIMESTAMP_CREATE_TIME, timestamp),
+    )
+
+
+def _encode(value: object) -> bytes | None:
+    if value is None or isinstance(value, bytes):
+        return value
+    text = value if isinstance(value, str) else json.dumps(value, default=_as_json_data)
+    return text.encode()
+
+
+def _as_json_data(value: object) -> Any:
+    with extra("pydantic"):
+        from pydantic import TypeAdapter  # noqa: PLC0415 - optional dependency
+
+    return TypeAdapter(type(value)).dump_python(value, mode="json", by_alias=True, round_trip=True)

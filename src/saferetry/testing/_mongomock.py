@@ -1,0 +1,104 @@
+"""Closes the gaps between mongomock 4.3 and the PyMongo versions that saferetry supports."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+from unittest import mock
+
+import bson
+import wrapt
+from bson.binary import STANDARD
+from bson.codec_options import CodecOptions
+
+from saferetry._driver.types import Document
+from saferetry._validation import extra
+
+with extra("testing"):
+    import mongomock
+
+__all__ = ["mongomock", "supported_options"]
+
+_IGNORED_OPTIONS = (
+    "authorizedCollections",
+    "bypass_document_validation",
+    "comment",
+    "hint",
+    "maxTimeMS",
+    "nameOnly",
+    "read_concern",
+    "read_preference",
+    "write_concern",
+)
+
+_Method = Callable[..., Any]
+_Args = tuple[Any, ...]
+_Kwargs = dict[str, Any]
+
+
+def supported_options(options: Mapping[str, Any]) -> _Kwargs:
+    """Drop the options that have no effect in memory, because mongomock rejects them."""
+    supported = {
+        name: value
+        for name, value in options.items()
+        if value is not None and name not in _IGNORED_OPTIONS
+    }
+    if isinstance(supported.get("sort"), Mapping):
+        supported["sort"] = list(supported["sort"].items())
+    return supported
+
+
+class _SortedFilter(dict[str, Any]):
+    """A filter that carries an update's `sort` to its execution, which a bulk write defers."""
+
+    def __init__(self, query: Document, sort: object) -> None:
+        super().__init__(query)
+        self.sort = sort
+
+
+def _accept_sort(original: _Method, _instance: object, args: _Args, kwargs: _Kwargs) -> Any:
+    options = supported_options(kwargs)
+    if sort := options.pop("sort", None):
+        query = args[0] if args else options.pop("filter")
+        args = (_SortedFilter(query, sort), *args[1:])
+    return original(*args, **options)
+
+
+def _apply_sort(original: _Method, collection: Any, args: _Args, kwargs: _Kwargs) -> Any:
+    query = args[0] if args else kwargs.pop("spec")
+    if isinstance(query, _SortedFilter):
+        first_id = collection.find_one(dict(query), {"_id": True}, sort=query.sort)
+        query = {**query, **(first_id or {})}
+    return original(query, *args[1:], **kwargs)
+
+
+def _answer_command(original: _Method, database: Any, args: _Args, kwargs: _Kwargs) -> Any:
+    """Answer the commands that ODMs and health checks send at start-up."""
+    command = args[0] if args else kwargs["command"]
+    name = command if isinstance(command, str) else next(iter(command))
+    match name.lower():
+        case "buildinfo":
+            return database.client.server_info()
+        case "hello" | "ismaster":
+            return {"isWritablePrimary": True, "ismaster": True, "ok": 1.0}
+    return original(command)
+
+
+def _patch() -> None:
+    package: Any = mongomock  # its stubs leave out these modules
+    encode = partial(bson.encode, codec_options=CodecOptions(uuid_representation=STANDARD))
+    package.codec_options.CodecOptions = CodecOptions
+    package.collection.BSON = mock.Mock(encode=encode)  # to accept UUIDs
+    for method in (
+        "BulkOperationBuilder.add_replace",
+        "BulkOperationBuilder.add_update",
+        "Collection.replace_one",
+        "Collection.update_one",
+    ):
+        wrapt.wrap_function_wrapper(package.collection, method, _accept_sort)
+    wrapt.wrap_function_wrapper(package.collection, "Collection._update", _apply_sort)
+    wrapt.wrap_function_wrapper(package.database, "Database.command", _answer_command)
+
+
+_patch()
