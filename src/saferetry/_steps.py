@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import threading
 import time
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
@@ -83,6 +84,11 @@ async def run_shielded(steps: Steps[T]) -> T:
 def current_task() -> asyncio.Task[Any] | None:
     """Return the running task, or None in a thread without an event loop."""
     return asyncio.current_task() if asyncio._get_running_loop() else None
+
+
+def current_caller() -> object:
+    """Return what identifies the running task, or else the thread."""
+    return current_task() or threading.get_ident()
 
 
 def backoff(attempt: int, initial: float = 0.001, maximum: float = 0.5) -> float:

@@ -12,10 +12,12 @@ from pymongo.client_options import ClientOptions
 
 from saferetry._driver import binding
 from saferetry._driver.backend import backend_of
+from saferetry._driver.explicit_session import ExplicitSession
 from saferetry._driver.hooks import ClientHooks
-from saferetry._driver.operation import Operation
+from saferetry._driver.operation import TRANSACTION_ENDS, Operation
 from saferetry._retry.client_state import ClientState
 from saferetry._retry.loop import RetryLoop
+from saferetry._steps import Steps
 from saferetry._validation import require
 from saferetry.settings import Settings
 
@@ -57,7 +59,12 @@ class _RetryingClientMixin(ClientHooks):
     def _dispatch(self, operation: Operation) -> Any:
         """Run an operation in a handler's transaction, in the retry loop, or as PyMongo would."""
         if operation.has_explicit_session:
-            return _dispatch_in_session(operation)
+            if (statement := _as_statement(operation)) is not None:
+                # Whatever runs during the statement stays outside: signal handlers, command
+                # listeners and key vault lookups.
+                return binding.run_outside_transaction(statement, operation.client)
+            if not _is_retryable_in_session(operation):
+                return operation.send()
         if (
             self._saferetry.settings.disabled
             or operation.session is None
@@ -68,15 +75,38 @@ class _RetryingClientMixin(ClientHooks):
         return backend_of(operation.client).run(loop.run())
 
 
-def _dispatch_in_session(operation: Operation) -> Any:
+def _as_statement(operation: Operation) -> Steps[Any] | None:
+    """Return the steps that run an operation in a handler's transaction, if it belongs to one."""
     if transaction := binding.transaction_of(operation.session):
-        # Whatever runs during the statement stays outside: signal handlers, command listeners and
-        # key vault lookups.
-        return binding.run_outside_transaction(transaction.execute(operation), operation.client)
-    enclosing = binding.current_transaction.get()
-    if enclosing and enclosing.session_for(operation.client):
-        raise binding.refuse_own_session(enclosing)
-    return operation.send()
+        return transaction.execute(operation)
+    session: object = operation.session
+    if not isinstance(session, ExplicitSession) or session.client is not operation.client:
+        if transaction := binding.transaction_for(operation.client):
+            raise transaction.refuse("a session of another client", "use the app's own client")
+        return None
+    transaction = session.transaction_to_join()
+    # Only a cursor or a commit from before the call still uses the application's session.
+    if transaction is None or operation.name in ("getMore", *TRANSACTION_ENDS):
+        return None
+    return _join(operation, session, transaction)
+
+
+def _join(
+    operation: Operation, session: ExplicitSession, transaction: binding.StatementExecutor
+) -> Steps[Any]:
+    operation.move_to(transaction.session)
+    with session.statement_scope():
+        return (yield from transaction.execute(operation))
+
+
+def _is_retryable_in_session(operation: Operation) -> bool:
+    """Return whether it is a retryable write, which no statement of a transaction is."""
+    return (
+        isinstance(operation.session, ExplicitSession)
+        and operation.is_retryable
+        and not operation.is_read
+        and operation.name not in TRANSACTION_ENDS
+    )
 
 
 def _has_timeout(args: tuple[object, ...], kwargs: Mapping[str, object]) -> bool:

@@ -211,8 +211,8 @@ async def in_session(
 
 OUTSIDE_THE_POLICY: dict[str, tuple[Callable[[Any], Any], dict[str, Any]]] = {
     "w:0": (lambda c: c.with_options(write_concern=WriteConcern(0)).insert_one({"_id": 1}), {}),
-    "an explicit session": (
-        lambda c: in_session(c, lambda session: c.insert_one({}, session=session)),
+    "update_many with an explicit session": (
+        lambda c: in_session(c, lambda session: c.update_many({}, INCREMENT, session=session)),
         {},
     ),
     "a transaction": (

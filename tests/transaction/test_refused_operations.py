@@ -1,45 +1,37 @@
 """Operations that saferetry or the server refuses in a handler's transaction."""
 
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
+from pymongo import WriteConcern
 from pymongo.errors import OperationFailure
 
 from saferetry import errors
 from tests.support.driving import done
 from tests.support.service import Service
+from tests.support.sessions import entered
 
 
-async def enter_context(stack: AsyncExitStack, context: Any) -> Any:
-    """Enter a sync or async context manager."""
-    context = await done(context)
-    return (
-        await stack.enter_async_context(context)
-        if hasattr(context, "__aenter__")
-        else stack.enter_context(context)
-    )
-
-
-def in_explicit_session(method: str) -> Callable[[Service], Awaitable[object]]:
-    async def operation(service: Service) -> None:
-        async with AsyncExitStack() as stack:
-            session = await enter_context(stack, service.client.start_session())
-            if method:
-                await enter_context(stack, getattr(session, method)())
-            await done(service.db.c.insert_one({}, session=None if method == "bind" else session))
-
-    return operation
+async def in_session(service: Service, client: Any, owner: Any = None, **options: Any) -> None:
+    async with entered((owner or client).start_session(**options)) as session:
+        await done(client[service.plain_db.name].c.insert_one({}, session=session))
 
 
 REFUSED_BY_SAFERETRY: dict[str, Callable[[Service], Awaitable[object]]] = {
     "db.command": lambda service: done(service.client.admin.command("ping")),
     "$out": lambda service: done(service.db.full.aggregate([{"$out": "out"}])),
     "$merge": lambda service: done(service.db.full.aggregate([{"$merge": "out"}])),
-    "a session": in_explicit_session(""),
-    "a transaction": in_explicit_session("start_transaction"),
-    "a bound session": in_explicit_session("bind"),
+    "a snapshot session": lambda service: in_session(service, service.client, snapshot=True),
+    "another client's session": lambda service: in_session(
+        service, service.client, service.api.client(service.proxy.uri())
+    ),
+    "PyMongo's client with a session": lambda service: in_session(
+        service, service.api.plain_client(service.proxy.uri())
+    ),
+    "a stronger write concern": lambda service: done(
+        service.client.start_session().start_transaction(write_concern=WriteConcern(3))
+    ),
     "another client": lambda service: done(
         service.api.client(service.proxy.uri())[service.plain_db.name].c.insert_one({})
     ),
@@ -52,7 +44,6 @@ REFUSED_BY_SAFERETRY: dict[str, Callable[[Service], Awaitable[object]]] = {
 REFUSED_BY_SERVER: dict[str, Callable[[Service], Awaitable[object]]] = {
     "names": lambda service: done(service.db.list_collection_names()),
     "drop": lambda service: done(service.db.full.drop()),
-    "estimated_document_count": lambda service: done(service.db.full.estimated_document_count()),
     "capped": lambda service: done(service.db.capped.insert_one({})),
 }
 

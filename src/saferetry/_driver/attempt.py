@@ -12,9 +12,10 @@ from pymongo.synchronous import mongo_client as sync_client
 
 from saferetry._driver.backend import backend_of, is_async
 from saferetry._driver.connection import Connection
+from saferetry._driver.explicit_session import ExplicitSession
 from saferetry._driver.no_ops import neutralize_no_ops
 from saferetry._driver.operation import Operation
-from saferetry._driver.resend import Resend
+from saferetry._driver.resend import Resend, UnsafeResendError
 from saferetry._driver.session import CommandObserver
 from saferetry._driver.sharded_upserts import check_upserts
 from saferetry._driver.types import AnyClient, AnySession, Document
@@ -99,6 +100,8 @@ class DriverAttempt:
             )
         self._retryable = is_retryable
         self._had_txn_number = is_retryable
+        if is_retryable and self._last_error is not None:
+            self._check_txn_number()
         if is_retryable and self.executions:
             return backend_of(self._client).run(self._resend(session, conn))
         return self._send(session, conn, is_retryable)
@@ -111,7 +114,13 @@ class DriverAttempt:
             yield from neutralize_no_ops(resend)
         finally:
             self.is_probing = False
+        self._check_txn_number()
         return (yield lambda: self._send(session, conn, True))
+
+    def _check_txn_number(self) -> None:
+        """Rule out a retry under another write's number, which would repeat or lose this one."""
+        if isinstance(self._session, ExplicitSession) and not self._session.has_callers_txn_number:
+            raise UnsafeResendError("another thread or task has used its session meanwhile")
 
 
 def _mixed_into(base: type) -> type[DriverAttempt]:
@@ -123,6 +132,6 @@ _AsyncAttempt = _mixed_into(async_client._ClientConnectionRetryable)
 
 
 def new_attempt(operation: Operation, observer: CommandObserver) -> DriverAttempt:
-    """Prepare an operation that has an implicit session, and show its commands to the observer."""
+    """Prepare an operation outside a transaction, and show its commands to the observer."""
     attempt_class = _AsyncAttempt if is_async(operation.client) else _SyncAttempt
     return attempt_class(operation, observer)

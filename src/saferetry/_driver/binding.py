@@ -9,11 +9,18 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from contextvars import ContextVar, copy_context
 from typing import Any, Protocol
 
 import pymongo
 from pymongo import common
+from pymongo.asynchronous import client_session as async_session
+from pymongo.asynchronous.collection import AsyncCollection
+from pymongo.read_concern import ReadConcern
+from pymongo.synchronous import client_session as sync_session
+from pymongo.synchronous.collection import Collection
+from pymongo.write_concern import WriteConcern
 from wrapt import wrap_function_wrapper
 
 from saferetry._driver.backend import is_async
@@ -25,6 +32,9 @@ from saferetry.errors import RefusedInRecordError
 
 class AmbientTransaction(Protocol):
     """A handler's transaction, as the clients see it."""
+
+    session: AnySession
+    joined_sessions: set[AnySession]
 
     @property
     def has_ended(self) -> bool:
@@ -42,6 +52,30 @@ class AmbientTransaction(Protocol):
 
     def write_count(self, scope: object) -> int:
         """Return how many writes the handler, or a call nested in it, has made."""
+
+    def begin_inner(
+        self, read_concern: ReadConcern, write_concern: WriteConcern
+    ) -> Steps[InnerTransaction | None]:
+        """Start a transaction within this one, or return None if this one has committed."""
+
+
+class InnerTransaction(Protocol):
+    """A transaction that the application has started inside the handler's, which is `outer`."""
+
+    outer: AmbientTransaction
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it can still be committed."""
+
+    def entered(self) -> AbstractContextManager[None]:
+        """Return a context in which statements belong to it."""
+
+    def commit(self) -> None:
+        """Leave its writes to the handler's commit."""
+
+    def abort(self) -> None:
+        """Undo its writes."""
 
 
 current_transaction: ContextVar[AmbientTransaction | None] = ContextVar(
@@ -63,6 +97,8 @@ def install_binding() -> None:
         wrap_function_wrapper(pymongo, f"{client}._get_bound_session", _get_bound_session)
     for option in ("_write_concern_for", "_read_preference_for"):
         wrap_function_wrapper(common, f"BaseObject.{option}", _get_option)
+    for collection in (Collection, AsyncCollection):
+        wrap_function_wrapper(collection, "estimated_document_count", _estimated_count)
 
 
 def _get_bound_session(
@@ -71,9 +107,7 @@ def _get_bound_session(
     transaction = current_transaction.get()
     if transaction is None or (session := transaction.session_for(client)) is None:
         return original()
-    if original() is not None:
-        raise refuse_own_session(transaction)
-    return session
+    return original() or session  # one that the application has bound joins at dispatch
 
 
 def _get_option(
@@ -83,27 +117,41 @@ def _get_option(
     _kwargs: object,
 ) -> object:
     (session,) = args
-    if session is None and current_transaction.get() is not None:
+    if (transaction := current_transaction.get()) is not None:
         is_client = isinstance(target, pymongo.MongoClient | pymongo.AsyncMongoClient)
         client = target if is_client else getattr(target, "database", target).client
-        session = client._get_bound_session()
+        session = transaction.session_for(client) or session or client._get_bound_session()
     return original(session)
 
 
-def refuse_own_session(transaction: AmbientTransaction) -> RefusedInRecordError:
-    """Return the error for an operation that brings its own session into a handler."""
-    return transaction.refuse(
-        "an operation with an explicit session",
-        "all operations of the handler are in one transaction already",
-    )
+def _estimated_count(
+    original: Callable[..., object], collection: Any, args: tuple[object, ...], kwargs: Any
+) -> object:
+    """Count exactly in a handler, because transactions do not support the `count` command."""
+    if "session" in kwargs or transaction_for(collection.database.client) is None:
+        return original(*args, **kwargs)
+    return collection.count_documents({}, None, *args, **kwargs)
 
 
-def bound_session(client: AnyClient) -> AnySession | None:
-    """Return the session that an operation without `session=` would join here."""
+def transaction_for(client: AnyClient) -> StatementExecutor | None:
+    """Return the handler's transaction that this client's operations join here, if any."""
+    transaction = current_transaction.get()
+    return None if transaction is None else transaction_of(transaction.session_for(client))
+
+
+def ambient_session(client: AnyClient) -> AnySession | None:
+    """Return the session that an operation without `session=` gets from the driver here."""
     # Looked up on the class, because the in-memory client does not inherit the method.
     client_class: Any = client.__class__
     session: AnySession | None = client_class._get_bound_session(client)
     return session
+
+
+def bound_session(client: AnyClient) -> AnySession | None:
+    """Return the handler's session, or outside a handler the one from `ClientSession.bind`."""
+    transaction = current_transaction.get()
+    session = None if transaction is None else transaction.session_for(client)
+    return session or ambient_session(client)
 
 
 def attach_transaction(session: AnySession, transaction: AmbientTransaction) -> None:
@@ -117,18 +165,21 @@ def transaction_of(session: AnySession | None) -> StatementExecutor | None:
 
 
 def run_outside_transaction(steps: Steps[Any], client: AnyClient) -> Any:
-    """Run steps with no current transaction; the async client returns an awaitable."""
+    """Run steps with no transaction or bound session; the async client returns an awaitable."""
     if is_async(client):
         return _run_outside_async(steps)
     # A copy, because an exception from a signal handler could leave the original changed.
     context = copy_context()
     context.run(current_transaction.set, None)
+    context.run(sync_session._SESSION.set, None)
     return context.run(run, steps)
 
 
 async def _run_outside_async(steps: Steps[Any]) -> Any:
     token = current_transaction.set(None)
+    session_token = async_session._SESSION.set(None)
     try:
         return await run_async(steps)
     finally:
+        async_session._SESSION.reset(session_token)
         current_transaction.reset(token)

@@ -26,9 +26,11 @@ _BACKEND_NAMES = {
     "mongo_client:_EmptyServerSession": "dirty mark_dirty",
     "client_session:{}ClientSession": (
         "_apply_to _materialize _process_response _start_retryable_write _unpin "
-        "_implicit _server_session _transaction"
+        "_implicit _server_session _transaction _check_ended"
     ),
-    "client_session:_Transaction": "set_starting reset conn_mgr",
+    "client_session": "_SESSION",
+    "client_session:_Transaction": "set_starting reset conn_mgr opts",
+    "cursor:{}Cursor": "_session",
     "cursor_base:_ConnectionManager": "conn",
     "aggregation:_AggregationCommand": "_target",
     "bulk:_{}Bulk": f"{_BULK_FIELDS} collection current_run next_run gen_ordered gen_unordered",
@@ -45,7 +47,7 @@ _SHARED_NAMES = {
     "_csot": "get_timeout remaining DEADLINE",
     "common:BaseObject": "_write_concern_for _read_preference_for",
     "bulk_shared:_Run": "ops op_type index_map idx_offset",
-    "message:_Query": "exhaust codec_options",
+    "message:_Query": "exhaust codec_options session",
     "message:_GetMore": "exhaust codec_options coll",
 }
 

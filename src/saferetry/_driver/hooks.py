@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from saferetry._driver.explicit_session import new_explicit_session
 from saferetry._driver.operation import Operation
 from saferetry._driver.session import new_session
 from saferetry._driver.types import AnyClient, AnySession, Document
@@ -19,7 +20,9 @@ class ClientHooks:
         raise NotImplementedError
 
     def _start_session(self: Any, implicit: bool, **options: Any) -> Any:  # noqa: FBT001
-        return new_session(self, options, implicit=implicit)
+        if implicit:
+            return new_session(self, options, implicit=True)
+        return new_explicit_session(self, options)
 
     def _retry_internal(
         self: Any, func: Any, session: Any, bulk: Any, operation: Any, **arguments: Any

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from types import MethodType
 from typing import Any, NoReturn
 
 from bson.codec_options import CodecOptions
@@ -141,6 +142,19 @@ class Operation:
         query = captured(self._closure, "operation")
         if hasattr(query, "exhaust"):
             query.exhaust = False
+
+    def move_to(self, session: AnySession) -> None:
+        """Give it the session of a transaction, also for the later batches of its cursor."""
+        self.session = session
+        self._arguments["session"] = session
+        self._arguments["retryable"] = False  # or it would be sent outside the transaction
+        if self.name == "find" and (query := captured(self._closure, "operation")):
+            query.session = session
+            # The driver passes one of the cursor's methods, under a name that varies by version.
+            for cell in self._closure.__closure__:
+                if isinstance(cell.cell_contents, MethodType):
+                    cursor: Any = cell.cell_contents.__self__
+                    cursor._session = session
 
     def send(self) -> Any:
         """Run it as plain PyMongo would; the async client returns an awaitable."""

@@ -69,17 +69,21 @@ def _observable(base: Any) -> Any:
     return Session
 
 
-_SyncSession = _observable(sync_session.ClientSession)
-_AsyncSession = _observable(async_session.AsyncClientSession)
+SyncSession = _observable(sync_session.ClientSession)
+AsyncSession = _observable(async_session.AsyncClientSession)
 
 
 def new_session(client: AnyClient, options: Document, *, implicit: bool) -> AnySession:
-    """Create an observable session the way the driver creates its own."""
-    module: Any = sync_client
-    session_class = _SyncSession
-    if is_async(client):
-        module = async_client
-        session_class = _AsyncSession
+    """Create an observable session for one operation, or for a handler's transaction."""
+    session_class = AsyncSession if is_async(client) else SyncSession
+    return construct(session_class, client, options, implicit=implicit)
+
+
+def construct(
+    session_class: type, client: AnyClient, options: Document, *, implicit: bool
+) -> AnySession:
+    """Create a session the way the driver creates its own."""
+    module: Any = async_client if issubclass(session_class, AsyncSession) else sync_client
     session: AnySession = session_class(
         client, module._EmptyServerSession(), SessionOptions(**options), implicit
     )

@@ -109,6 +109,8 @@ class Attempt:
         raised: BaseException | None = None
         try:
             result = yield lambda: call_in_transaction(transaction, work.identity.digest, work.call)
+            if transaction.inner_savepoints:
+                transaction.drop_unfinished(failed=False)
         except AttemptAborted:
             pass
         except BaseExceptionGroup as group:
@@ -116,6 +118,9 @@ class Attempt:
                 raised = group
         except Exception as exc:  # noqa: BLE001 - becomes the outcome
             raised = exc
+        finally:
+            if transaction.inner_savepoints:
+                transaction.drop_unfinished(failed=True)
         yield from transaction.join()
         if transaction.lifecycle.abort_reason is not None:
             return self._outcome_of_abort(raised)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from functools import partial
 from itertools import count
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -15,10 +16,9 @@ from saferetry._idempotency.store import RecordStore, needs_record
 from saferetry._identity.call import CallIdentity
 from saferetry._serialization import as_stored
 from saferetry._steps import Sleep, Steps, backoff
-from saferetry._transaction.base import Transaction, active_scopes
+from saferetry._transaction.base import Transaction
+from saferetry._transaction.scopes import active_scopes
 from saferetry.errors import SafeRetryError
-
-_MAX_WAIT = 10  # retry budgets; two nested calls that wait for each other would never end
 
 # The nested calls whose records each transaction has found.
 _skipped_calls = WeakKeyDictionary[Transaction, list[tuple[RecordStore, CallIdentity]]]()
@@ -29,8 +29,8 @@ def run_nested(invocation: Invocation, transaction: Transaction, store: RecordSt
     digest = invocation.identity.digest
     if digest in active_scopes.get():  # `super()` or recursion with the same key
         return (yield invocation.call)
-    yield from _wait_for_siblings(invocation, transaction)
-    transaction.nested_calls.add(digest)
+    register = partial(transaction.nested_calls.add, digest)
+    yield from transaction.take_turn(register, invocation.identity.handler)
     try:
         with transaction.savepoint(digest) as savepoint:
             return (yield from _look_up_or_call(invocation, transaction, store, savepoint))
@@ -53,20 +53,6 @@ def skipped_calls_are_durable(transaction: Transaction) -> Steps[bool]:
         if not ((yield from store.find(identity)) or (yield from store.confirm(identity))):
             return False
     return True
-
-
-def _wait_for_siblings(invocation: Invocation, transaction: Transaction) -> Steps[None]:
-    """Let nested calls take turns, so that none builds on writes that are rolled back later."""
-    deadline = time.monotonic() + _MAX_WAIT * transaction.budget.seconds
-    for attempt in count(1):
-        if not transaction.nested_calls - active_scopes.get():
-            return
-        if time.monotonic() > deadline:
-            raise TimeoutError(
-                f"{invocation.identity.handler} waits for another nested call of the same handler, "
-                "which does not end"
-            )
-        yield Sleep(backoff(attempt, maximum=0.05))
 
 
 def _look_up_or_call(

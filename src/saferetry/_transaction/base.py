@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
+import threading
+import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Set
 from contextlib import contextmanager
-from contextvars import ContextVar
+from itertools import count
+
+from pymongo.read_concern import ReadConcern
+from pymongo.write_concern import WriteConcern
 
 from saferetry._driver.binding import AmbientTransaction, attach_transaction
 from saferetry._driver.types import AnySession
-from saferetry._steps import Steps
+from saferetry._steps import Sleep, Steps, backoff
 from saferetry._transaction.budget import RetryBudget
-from saferetry._transaction.state import Lifecycle
+from saferetry._transaction.inner import SavepointTransaction
+from saferetry._transaction.scopes import active_scopes, started_here
+from saferetry._transaction.state import Lifecycle, State
 from saferetry.errors import RefusedInRecordError
 
-# The scopes that enclose the running code: the digest of each idempotent call, and a unique object
-# for each savepoint. Statements are attributed to them, and child tasks inherit them.
-active_scopes: ContextVar[frozenset[object]] = ContextVar("saferetry_scopes", default=frozenset())
+__all__ = ["HANDLER_HAS_ENDED", "Transaction", "TransactionProvider", "active_scopes"]
+
+_MAX_WAIT = 10  # retry budgets; two tasks that wait for each other would never end
+_COMMIT_POLL_INTERVAL = 0.001  # seconds
 
 HANDLER_HAS_ENDED = (
     "the handler that this operation belongs to has ended or failed: let it wait for its tasks. "
@@ -34,6 +42,8 @@ class Transaction(AmbientTransaction, ABC):
         lifecycle: the state, and the reason for an abort.
         has_statements: whether any operation has joined.
         nested_calls: the digests of the nested idempotent calls that are running.
+        inner_savepoints: one for each open transaction that the handler's code has started.
+        joined_sessions: the application's sessions whose operations have joined.
     """
 
     def __init__(self, session: AnySession, budget: RetryBudget) -> None:
@@ -42,6 +52,9 @@ class Transaction(AmbientTransaction, ABC):
         self.lifecycle = Lifecycle()
         self.has_statements = False
         self.nested_calls: set[str] = set()
+        self.inner_savepoints: set[object] = set()
+        self.joined_sessions: set[AnySession] = set()
+        self._turn_lock = threading.RLock()
         attach_transaction(session, self)
 
     @abstractmethod
@@ -93,19 +106,92 @@ class Transaction(AmbientTransaction, ABC):
         self.lifecycle.doom(error, retry=False)
         return error
 
+    def begin_inner(
+        self,
+        read_concern: ReadConcern,  # noqa: ARG002 - for subclasses
+        write_concern: WriteConcern,  # noqa: ARG002
+    ) -> Steps[SavepointTransaction | None]:
+        """Start a transaction within this one, or return None if this one has committed."""
+        savepoint = object()
+        yield from self.take_turn(lambda: self.inner_savepoints.add(savepoint), "a transaction")
+        while self.lifecycle.state is State.COMMITTING:  # a background task that came too late
+            yield Sleep(_COMMIT_POLL_INTERVAL)
+        if not self.has_ended:
+            return SavepointTransaction(self, savepoint)
+        self.inner_savepoints.discard(savepoint)
+        if self.lifecycle.state is State.ABORTED:
+            raise RefusedInRecordError(HANDLER_HAS_ENDED)
+        return None
+
+    def is_reserved(self) -> bool:
+        """Return whether another thread or task has an inner transaction open."""
+        is_active = self.lifecycle.state is State.ACTIVE
+        return is_active and bool(self.inner_savepoints - started_here.get())
+
+    def take_turn(self, register: Callable[[], None], who: str) -> Steps[None]:
+        """Wait for others' nested calls and inner transactions, then register the caller's.
+
+        Taking turns isolates them, and none builds on writes that are rolled back later.
+        """
+
+        def try_to_register() -> bool:
+            with self._turn_lock:
+                if self.nested_calls - active_scopes.get() or self.is_reserved():
+                    return False
+                register()
+                return True
+
+        yield from self._wait_until(try_to_register, who)
+
+    def _wait_until(self, is_ready: Callable[[], bool], who: str) -> Steps[None]:
+        deadline = time.monotonic() + _MAX_WAIT * self.budget.seconds
+        for attempt in count(1):
+            if is_ready():
+                return
+            if time.monotonic() > deadline:
+                raise TimeoutError(
+                    f"{who} waits for another nested call or transaction of the same handler, "
+                    "which does not end"
+                )
+            yield Sleep(backoff(attempt, maximum=0.05))
+
+    def drop_unfinished(self, enclosing: Set[object] = frozenset(), *, failed: bool) -> None:
+        """Close the inner transactions that a call has left open.
+
+        Args:
+            enclosing: the savepoints of those that were open before the call.
+            failed: whether the call raised, so that their writes are undone with its own.
+
+        Raises:
+            RefusedInRecordError: it returned, and nobody knows whether the writes are wanted.
+        """
+        if unfinished := (self.inner_savepoints & started_here.get()) - enclosing:
+            self.inner_savepoints -= unfinished
+            started_here.set(started_here.get() - unfinished)
+            if not failed:
+                raise self.refuse(
+                    "a transaction that is still open when the call returns", "commit or abort it"
+                )
+
     @contextmanager
     def savepoint(self, digest: str) -> Iterator[object]:
         """Undo the writes of this block, and only those, if it raises.
+
+        The block is part of the inner transactions around it. Otherwise their abort could undo a
+        nested call's writes and keep its record.
 
         Args:
             digest: identifies the idempotent call that the block belongs to.
         """
         savepoint = object()
-        token = active_scopes.set(active_scopes.get() | {digest, savepoint})
+        enclosing = self.inner_savepoints & started_here.get()
+        token = active_scopes.set(active_scopes.get() | enclosing | {digest, savepoint})
         try:
             yield savepoint
+            self.drop_unfinished(enclosing, failed=False)
         except BaseException as exc:
             self.roll_back_to(savepoint, exc)
+            self.drop_unfinished(enclosing, failed=True)
             raise
         finally:
             active_scopes.reset(token)

@@ -8,7 +8,8 @@ from typing import Any
 
 from saferetry._driver.backend import is_async
 from saferetry._driver.binding import current_transaction
-from saferetry._transaction.base import Transaction, active_scopes
+from saferetry._transaction.base import Transaction
+from saferetry._transaction.scopes import active_scopes
 
 
 def call_in_transaction(transaction: Transaction, digest: str, function: Callable[[], Any]) -> Any:

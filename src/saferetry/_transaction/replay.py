@@ -20,7 +20,6 @@ from saferetry._driver.types import AnyClient, Command, Document
 from saferetry._error_codes import is_transient
 from saferetry._serialization import codec_of
 from saferetry._steps import Steps
-from saferetry._transaction.base import active_scopes
 from saferetry._transaction.observation import (
     Observation,
     has_arbitrary_order,
@@ -29,6 +28,7 @@ from saferetry._transaction.observation import (
     may_have_written,
     observe_reply,
 )
+from saferetry._transaction.scopes import active_scopes
 from saferetry._transaction.snapshots import (
     pin_id,
     pin_upserted_id,
@@ -254,7 +254,7 @@ class StatementLog:
         return now
 
     def discard(self, savepoint: object) -> None:
-        """Remove a savepoint's statements, except those that advanced an older cursor."""
+        """Remove a savepoint's statements. A `getMore` stays or goes with its cursor."""
         for index, scopes in enumerate(self._rejected_scopes):
             if savepoint in scopes:
                 self.write_counts.subtract(scopes)
@@ -263,7 +263,9 @@ class StatementLog:
         self._statements = []
         kept_cursors = set()
         for statement in statements:
-            if savepoint not in statement.scopes or statement.continued_cursor in kept_cursors:
+            cursor = statement.continued_cursor
+            is_kept = cursor in kept_cursors if cursor else savepoint not in statement.scopes
+            if is_kept:
                 self._statements.append(statement)
                 if statement.open_cursor:
                     kept_cursors.add(statement.open_cursor)

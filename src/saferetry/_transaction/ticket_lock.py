@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from itertools import count
 
-from saferetry._steps import Sleep, Steps, current_task
+from saferetry._steps import Sleep, Steps, current_caller
 
 _POLL_INTERVAL = 0.0002  # seconds for each ticket ahead: about as long as a short statement
 
@@ -27,7 +26,7 @@ class TicketLock:
     def take_ticket(self) -> int:
         """Join the queue. The ticket must be released, even if its turn never comes."""
         ticket = next(self._numbers)
-        self._ticket_by_holder[_caller()] = ticket
+        self._ticket_by_holder[current_caller()] = ticket
         self._queue.append(ticket)
         return ticket
 
@@ -38,7 +37,7 @@ class TicketLock:
 
     def release(self, ticket: int) -> None:
         """Leave the queue."""
-        self._ticket_by_holder.pop(_caller(), None)
+        self._ticket_by_holder.pop(current_caller(), None)
         if ticket in self._queue:
             self._queue.remove(ticket)
 
@@ -49,11 +48,7 @@ class TicketLock:
         """
         if not self._ticket_by_holder:
             return False
-        ticket = self._ticket_by_holder.get(_caller())
+        ticket = self._ticket_by_holder.get(current_caller())
         if ticket is not None:
             self.release(ticket)
         return ticket is not None
-
-
-def _caller() -> object:
-    return current_task() or threading.get_ident()

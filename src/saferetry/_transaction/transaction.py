@@ -8,19 +8,25 @@ from collections.abc import Callable
 from typing import Any
 
 from pymongo.errors import PyMongoError
+from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
+from pymongo.write_concern import WriteConcern
 
 from saferetry._driver.binding import StatementExecutor, current_transaction
 from saferetry._driver.cluster_identity import same_cluster
 from saferetry._driver.operation import TRANSACTION_ENDS, Operation
+from saferetry._driver.session import new_session
+from saferetry._driver.topology import may_be_sharded
 from saferetry._driver.types import AnyClient, AnySession
 from saferetry._error_codes import is_infrastructure, is_transient
 from saferetry._steps import Sleep, Steps
-from saferetry._transaction.base import HANDLER_HAS_ENDED, Transaction, active_scopes
+from saferetry._transaction.base import HANDLER_HAS_ENDED, Transaction
 from saferetry._transaction.budget import RetryBudget
 from saferetry._transaction.commit import Committer
 from saferetry._transaction.concerns import commit_concern_for, read_concern_for
+from saferetry._transaction.inner import SavepointTransaction
 from saferetry._transaction.replay import StatementLog
+from saferetry._transaction.scopes import active_scopes
 from saferetry._transaction.sender import StatementSender
 from saferetry._transaction.state import State, Trigger
 from saferetry._transaction.ticket_lock import TicketLock
@@ -51,13 +57,15 @@ class ServerTransaction(Transaction, StatementExecutor):
         budget: RetryBudget,
         is_completed_elsewhere: Callable[[], Steps[bool]],
     ) -> None:
-        super().__init__(client.start_session(causal_consistency=False), budget)
+        session = new_session(client, {"causal_consistency": False}, implicit=False)
+        super().__init__(session, budget)
         self._client = client
         self._is_completed_elsewhere = is_completed_elsewhere
         self._log = StatementLog(client)
         self._sender = StatementSender(self.session, app, digest, self._log, self.lifecycle, budget)
         self._lock = TicketLock()
         self._rolled_back: set[object] = set()  # savepoints
+        self._deferred: set[Operation] = set()  # waiting for an inner transaction to end
         self._process_id = os.getpid()
         self._enclosing = current_transaction.get()  # of a handler on another cluster
 
@@ -78,7 +86,7 @@ class ServerTransaction(Transaction, StatementExecutor):
         """Wait for the operations and nested calls that other threads and tasks have begun."""
         yield Sleep(0)  # lets tasks start that were only created
         self._recover_from_signal()
-        while self._lock.is_busy or self.nested_calls:
+        while self.inner_savepoints or self._deferred or self._lock.is_busy or self.nested_calls:
             if not self.budget.remaining:
                 error = TimeoutError("an operation of another thread or task did not end")
                 self.lifecycle.doom(error, retry=False)
@@ -87,16 +95,43 @@ class ServerTransaction(Transaction, StatementExecutor):
 
     def commit(self) -> Steps[None]:
         """Commit, retrying within the budget. After an error the outcome may be unknown."""
-        self.lifecycle.begin_commit()
+        with self._turn_lock:
+            if self.inner_savepoints:  # a thread has started one since `join`
+                self.lifecycle.doom(None, retry=True)
+            self.lifecycle.begin_commit()
         committer = Committer(self.session, self._sender, self._log, self.budget)
         yield from committer.commit()
         self.lifecycle.apply(Trigger.FINISH)
+        for session in self.joined_sessions.copy():  # a background thread may add one
+            self._advance(session)
         try:
             yield from committer.wait_for_clients_write_concern()
         except PyMongoError:
             yield from self._sender.release()
             raise
         yield from self._sender.release()
+
+    def _advance(self, session: AnySession) -> None:
+        """Make a causally consistent session's later reads see the commit."""
+        if self.session.cluster_time is not None and self.session.operation_time is not None:
+            session.advance_cluster_time(self.session.cluster_time)
+            session.advance_operation_time(self.session.operation_time)
+
+    def begin_inner(
+        self, read_concern: ReadConcern, write_concern: WriteConcern
+    ) -> Steps[SavepointTransaction | None]:
+        """Start a transaction within this one, unless it asks for more than this one provides."""
+        client = self._client
+        clients_w = client.write_concern.document.get("w")
+        if write_concern.document.get("w", 1) not in (1, "majority", clients_w):
+            raise self.refuse("a transaction with its own `w`", "set that `w` on the client")
+        # On a replica set, every transaction reads from one snapshot.
+        lacks_snapshot = client.read_concern.level != "snapshot" and may_be_sharded(client)
+        if read_concern.level == "snapshot" and lacks_snapshot:
+            raise self.refuse(
+                "a snapshot across shards", "set readConcernLevel=snapshot on the client"
+            )
+        return (yield from super().begin_inner(read_concern, write_concern))
 
     def abort(self, *, succeeded: bool = False) -> Steps[None]:
         """Stop any statement in flight and release the locks, unless the transaction has ended."""
@@ -156,6 +191,16 @@ class ServerTransaction(Transaction, StatementExecutor):
         self.has_statements = True
         try:
             yield from self._lock.wait(ticket)
+            while self.inner_savepoints and operation.name != "getMore" and self.is_reserved():
+                # Between another task's read and write, this statement could be overwritten.
+                self._deferred.add(operation)
+                self._lock.release(ticket)
+                try:
+                    yield from self._wait_until(lambda: not self.is_reserved(), str(operation))
+                    ticket = self._lock.take_ticket()
+                finally:
+                    self._deferred.discard(operation)
+                yield from self._lock.wait(ticket)
             self.lifecycle.interrupt_if_doomed()
             self._refuse_if_rolled_back()
             self._refuse_if_unsupported(operation)

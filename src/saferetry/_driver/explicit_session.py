@@ -1,0 +1,148 @@
+"""The sessions that the application starts.
+
+Inside a handler such a session is only a handle: its operations are sent with the handler's
+session. The driver still checks and tracks its transactions, but takes them for empty, and so sends
+nothing to commit or abort them.
+"""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any, cast
+
+from saferetry._driver.backend import backend_of, is_async
+from saferetry._driver.binding import (
+    InnerTransaction,
+    StatementExecutor,
+    transaction_for,
+    transaction_of,
+)
+from saferetry._driver.session import AsyncSession, CommandObserver, SyncSession, construct
+from saferetry._driver.types import AnyClient, AnySession, Document
+from saferetry._steps import Steps, current_caller
+
+
+class ExplicitSession:
+    """Mixin for the observable session classes; create one with `new_explicit_session`."""
+
+    _inner: InnerTransaction | None = None
+    _txn_number_owner: object = None
+
+    # The driver's attributes.
+    client: AnyClient
+    options: Any
+    in_transaction: bool
+    _transaction: Any
+    _check_ended: Any
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        # PyMongo forbids the concurrent use of a session, but does not prevent it.
+        self._observers: dict[object, CommandObserver] = {}
+
+    @property
+    def observer(self) -> CommandObserver | None:
+        """The observer of the calling thread's or task's operation."""
+        return self._observers.get(current_caller())
+
+    @observer.setter
+    def observer(self, observer: CommandObserver | None) -> None:
+        if observer is None:
+            self._observers.pop(current_caller(), None)
+        else:
+            self._observers[current_caller()] = observer
+
+    @property
+    def has_callers_txn_number(self) -> bool:
+        """Whether it was the calling thread or task that took the latest `txnNumber`."""
+        return self._txn_number_owner == current_caller()
+
+    def transaction_to_join(self) -> StatementExecutor | None:
+        """Return the handler's transaction that this session's operations belong to here.
+
+        Raises:
+            RefusedInRecordError: they would have to join it, but cannot.
+        """
+        transaction = transaction_for(self.client)
+        inner = self._inner
+        if inner is not None and inner.is_open and transaction in (None, inner.outer):
+            return transaction_of(inner.outer.session)
+        if inner is not None:
+            raise (transaction or inner.outer).refuse(
+                "a transaction that another call or attempt has started",
+                "start and end it within the handler, in a `with` block",
+            )
+        if transaction is None:
+            return None
+        self._check_ended()
+        if self.in_transaction:
+            raise transaction.refuse(
+                "a transaction that was started before the call",
+                "start it inside the handler, or end it before the call",
+            )
+        if self.options.snapshot:
+            raise transaction.refuse("a snapshot session", "read before or after the handler")
+        transaction.joined_sessions.add(cast("AnySession", self))
+        return transaction
+
+    def statement_scope(self) -> AbstractContextManager[None]:
+        """Return a context in which statements belong to this session's transaction, if any."""
+        return nullcontext() if self._inner is None else self._inner.entered()
+
+    def _start_retryable_write(self) -> None:
+        self._txn_number_owner = current_caller()
+        super()._start_retryable_write()  # type: ignore[misc]  # mixin
+
+    def start_transaction(self, *args: Any, **kwargs: Any) -> Any:
+        """Start a transaction; inside a handler, a savepoint."""
+        return backend_of(self.client).run(self._start(*args, **kwargs))
+
+    def commit_transaction(self) -> Any:
+        """Commit; inside a handler, leave the writes to the handler's commit."""
+        return backend_of(self.client).run(self._commit())
+
+    def abort_transaction(self) -> Any:
+        """Abort; inside a handler, undo only the writes of this session's transaction."""
+        return backend_of(self.client).run(self._abort())
+
+    def _start(self, *args: Any, **kwargs: Any) -> Steps[Any]:
+        if self._inner is not None and not self._inner.is_open:
+            yield from self._abort()  # an interrupted attempt has left it behind
+        transaction = self.transaction_to_join()
+        context = yield partial(super().start_transaction, *args, **kwargs)  # type: ignore[misc]  # mixin
+        if transaction is not None:
+            options = self._transaction.opts
+            try:
+                self._inner = yield from transaction.begin_inner(
+                    options.read_concern, options.write_concern
+                )
+            except GeneratorExit:
+                raise  # no further step can run
+            except BaseException:
+                yield from self._abort()
+                raise
+        return context
+
+    def _commit(self) -> Steps[None]:
+        if self._inner is not None:
+            self.transaction_to_join()  # refuses it if its writes are gone
+            self._inner.commit()
+            self._inner = None
+        yield super().commit_transaction  # type: ignore[misc]  # mixin
+
+    def _abort(self) -> Steps[None]:
+        if self._inner is not None:
+            self._inner.abort()
+            self._inner = None
+        yield super().abort_transaction  # type: ignore[misc]  # mixin
+
+
+_SyncExplicit = type("ClientSession", (ExplicitSession, SyncSession), {})
+_AsyncExplicit = type("AsyncClientSession", (ExplicitSession, AsyncSession), {})
+
+
+def new_explicit_session(client: AnyClient, options: Document) -> AnySession:
+    """Create the session that `start_session` returns."""
+    session_class = _AsyncExplicit if is_async(client) else _SyncExplicit
+    return construct(session_class, client, options, implicit=False)

@@ -1,0 +1,69 @@
+"""A transaction that a handler's own code starts, which becomes a savepoint in the handler's."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from pymongo.errors import InvalidOperation
+
+from saferetry._driver.binding import InnerTransaction
+from saferetry._transaction.scopes import active_scopes, started_here
+
+if TYPE_CHECKING:
+    from saferetry._transaction.base import Transaction
+
+_CANNOT_ROLL_BACK = (
+    "a transaction inside a handler was aborted, but cannot be rolled back alone: an operation "
+    "without its session depends on its writes, or the handler is too large to replay. Pass the "
+    "session to all operations in the transaction"
+)
+
+
+class SavepointTransaction(InnerTransaction):
+    """The statements that are sent with one session between its start and its commit or abort.
+
+    Args:
+        outer: the handler's transaction.
+        savepoint: a member of its `inner_savepoints`.
+    """
+
+    outer: Transaction
+
+    def __init__(self, outer: Transaction, savepoint: object) -> None:
+        self.outer = outer
+        self._savepoint = savepoint
+        self._scopes = active_scopes.get() | {savepoint}
+        self._started = started_here.get() | {savepoint}
+        started_here.set(self._started)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it can still be committed."""
+        return self._savepoint in self.outer.inner_savepoints and not self.outer.has_ended
+
+    @contextmanager
+    def entered(self) -> Iterator[None]:
+        """Attribute statements to it, even in a thread that lacks the handler's context."""
+        scopes_token = active_scopes.set(active_scopes.get() | self._scopes)
+        started_token = started_here.set(started_here.get() | self._started)
+        try:
+            yield
+        finally:
+            started_here.reset(started_token)
+            active_scopes.reset(scopes_token)
+
+    def commit(self) -> None:
+        """Leave its writes to the handler's commit."""
+        self._close()
+
+    def abort(self) -> None:
+        """Undo its writes."""
+        if self.is_open:
+            self.outer.roll_back_to(self._savepoint, InvalidOperation(_CANNOT_ROLL_BACK))
+        self._close()
+
+    def _close(self) -> None:
+        self.outer.inner_savepoints.discard(self._savepoint)
+        started_here.set(started_here.get() - {self._savepoint})

@@ -1,0 +1,29 @@
+"""The application's own sessions and transactions, for the sync and the async API alike."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+from tests.support.driving import done
+
+
+@asynccontextmanager
+async def entered(context: Any) -> AsyncIterator[Any]:
+    """Enter a sync or async context manager."""
+    context = await done(context)
+    if hasattr(context, "__aenter__"):
+        async with context as value:
+            yield value
+    else:
+        with context as value:
+            yield value
+
+
+@asynccontextmanager
+async def own_transaction(client: Any, **options: Any) -> AsyncIterator[Any]:
+    """Yield a session in a transaction, which commits unless the block raises."""
+    async with (
+        entered(client.start_session()) as session,
+        entered(session.start_transaction(**options)),
+    ):
+        yield session

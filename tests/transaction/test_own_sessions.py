@@ -1,0 +1,219 @@
+"""Sessions and transactions that a handler's own code starts join the handler's transaction."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext, suppress
+
+import pytest
+from pymongo.errors import DuplicateKeyError, InvalidOperation
+
+from saferetry.errors import RefusedInRecordError
+from tests.support.driving import done
+from tests.support.service import async_only, sync_only
+from tests.support.sessions import entered, own_transaction
+
+
+async def insert(service, _id, session):
+    await done(service.db.c.insert_one({"_id": _id}, session=session))
+
+
+@pytest.mark.parametrize("style", ["session", "bind", "with_transaction"])
+async def test_own_session_commits_and_rolls_back_with_the_handler(service, style):
+    service.connect(w="majority", readPreference="secondaryPreferred")
+
+    async def work(session):
+        collection = service.db.c
+        await done(collection.insert_many([{"_id": n} for n in (1, 2, 3)], session=session))
+        found = collection.find(session=session, batch_size=2)
+        aggregated = await done(collection.aggregate([], session=session, batchSize=2))
+        with suppress(DuplicateKeyError):  # both cursors must survive the replay
+            await done(found.next())
+            await insert(service, 0, session)
+        assert len(await done(found.to_list())) == 3
+        assert len(await done(aggregated.to_list())) == 4
+        assert await done(collection.estimated_document_count()) == 4
+
+    @service.once()
+    async def handle(key):
+        await service.insert(0)
+        async with entered(service.client.start_session()) as session:
+            if style == "with_transaction":
+                await done(session.with_transaction(service.api.function(work)))
+            elif style == "bind":
+                async with entered(session.bind()):
+                    await work(None)
+            else:
+                await work(session)
+        if key == "fails":
+            raise LookupError
+
+    with pytest.raises(LookupError):
+        await done(handle("fails"))
+    assert service.stored() == []
+    service.proxy.arm(command="commitTransaction", times=2)
+    await done(handle("k"))
+    await done(handle("k"))
+    assert (service.stored(), service.runs, service.proxy.hits) == ([0, 1, 2, 3], 2, 2)
+
+
+@pytest.mark.parametrize("end", ["raise", "abort_transaction", "end_session"])
+async def test_inner_abort_undoes_only_what_was_sent_with_its_session(service, end):
+    @service.once()
+    async def handle(key):
+        await service.insert("before")
+        with suppress(LookupError):
+            async with own_transaction(service.client) as session:
+                await insert(service, "undone", session)
+                await service.insert("audit")
+                async with own_transaction(service.client) as other:
+                    await insert(service, "other", other)
+                await done(service.db.c.find(session=session, batch_size=2).to_list())
+                if end == "raise":
+                    raise LookupError
+                await done(getattr(session, end)())
+        await service.insert("after")
+
+    await done(handle("k"))
+    assert (service.stored(), service.runs) == (["after", "audit", "before", "other"], 1)
+
+
+@pytest.mark.parametrize("is_bound", [False, True])
+async def test_inner_abort_undoes_a_nested_call_with_its_record(service, is_bound):
+    @service.once(same=())
+    async def nested(key, session):
+        await insert(service, "nested", session)
+
+    @service.once()
+    async def handle(key):
+        async with entered(service.client.start_session()) as session:
+            for end in (session.abort_transaction, session.commit_transaction):
+                await done(session.start_transaction())
+                async with entered(session.bind(end_session=False) if is_bound else nullcontext()):
+                    await done(nested(key, None if is_bound else session))
+                await done(end())
+
+    await done(handle("k"))
+    assert (service.stored(), service.runs) == (["nested"], 3)
+
+
+async def test_nothing_is_committed_that_rests_on_aborted_writes(service, monkeypatch):
+    monkeypatch.setattr("saferetry._idempotency.attempt._MAX_DIVERGED_REPLAYS", 2)
+
+    @service.once()
+    async def handle(key):
+        async with own_transaction(service.client) as session:
+            await insert(service, "undone", session)
+            await service.insert(await done(service.db.c.count_documents({})))
+            await done(session.abort_transaction())
+
+    with pytest.raises(InvalidOperation, match="Pass the session"):
+        await done(handle("k"))
+    assert service.stored() == []
+
+
+@pytest.mark.parametrize("has_written", [False, True])
+async def test_transaction_from_before_the_call_is_refused(service, has_written):
+    service.plain_db.create_collection("c")
+
+    @service.once()
+    async def handle(key):
+        await service.insert("handler")
+        with suppress(RefusedInRecordError):
+            await insert(service, "refused", session)
+
+    async with own_transaction(service.client) as session:
+        if has_written:
+            await insert(service, "caller", session)
+        with pytest.raises(RefusedInRecordError, match="started before the call"):
+            await done(handle("k"))
+    assert service.stored() == ["caller"] * has_written
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_transaction_that_is_left_open_fails_the_call(service, is_nested):
+    @service.once()
+    async def leave_open(key):
+        await done(session.start_transaction())
+        await insert(service, "open", session)
+
+    @service.once()
+    async def outer(key):
+        await done(leave_open(key))
+        await done(session.abort_transaction())
+
+    async with entered(service.client.start_session()) as session:
+        with pytest.raises(RefusedInRecordError, match="still open"):
+            await done((outer if is_nested else leave_open)("k"))
+        with pytest.raises(RefusedInRecordError):
+            await done(session.commit_transaction())
+    assert service.stored() == []
+
+
+async def test_callers_session_serves_each_attempt_and_sees_the_commit(service):
+    @service.once(same=(), retry_on=LookupError)
+    async def handle(key, session):
+        await done(session.start_transaction())
+        await insert(service, service.runs, session)
+        if service.runs == 1:
+            raise LookupError
+        await done(session.commit_transaction())
+
+    async with entered(service.client.start_session()) as session:
+        await done(handle("k", session))
+        assert await done(service.db.c.distinct("_id", session=session)) == [2]
+    assert "afterClusterTime" in service.log.commands("distinct")[0]["readConcern"]
+
+
+@async_only
+async def test_concurrent_tasks_do_not_overwrite_each_other(service):
+    service.plain_db.c.insert_one({"n": 0})
+
+    async def add(amount):
+        async with own_transaction(service.client) as session:
+            account = await service.db.c.find_one(session=session)
+            await service.db.c.replace_one({}, {"n": account["n"] + amount}, session=session)
+
+    @service.once()
+    async def handle(key):
+        await asyncio.gather(add(1), add(10), service.db.c.update_one({}, {"$inc": {"n": 100}}))
+
+    await handle("k")
+    assert service.stored("n") == [111]
+
+
+@async_only
+async def test_commit_waits_for_a_background_transaction(service):
+    tasks = []
+
+    async def background():
+        async with own_transaction(service.client) as session:
+            await insert(service, "undone", session)
+            await asyncio.sleep(0.05)  # no statement is in flight
+            await session.abort_transaction()
+        await has_returned.wait()
+        async with own_transaction(service.client) as session:
+            await insert(service, "later", session)
+
+    @service.once()
+    async def handle(key):
+        tasks.append(asyncio.create_task(background()))
+
+    has_returned = asyncio.Event()
+    await handle("k")
+    has_returned.set()
+    await asyncio.gather(*tasks)
+    assert service.stored() == ["later"]
+
+
+@sync_only
+async def test_thread_without_the_context_joins_through_the_transaction(service):
+    @service.once()
+    async def handle(key):
+        async with own_transaction(service.client) as session:
+            with ThreadPoolExecutor() as pool:
+                pool.submit(service.db.c.insert_one, {"n": 1}, session=session).result()
+        assert service.db.c.count_documents({}) == 1
+
+    handle("k")
+    handle("k")
+    assert (service.stored("n"), service.runs) == ([1], 1)
