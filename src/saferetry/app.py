@@ -24,6 +24,7 @@ from saferetry._idempotency.wrapper import DecoratedFunction
 from saferetry._identity.keys import Key, batch_key
 from saferetry._kafka import lag
 from saferetry._kafka.decoding import Decoder
+from saferetry._kafka.stubs import identify_stub
 from saferetry._kafka.topic import Topic
 from saferetry._retry.client_state import state_of
 from saferetry._validation import extra, is_positive_int, require
@@ -324,15 +325,24 @@ class App:
         store = self._require_store()
         handler.naming.check_ownership(self.name, self._name_scope)
         bound = handler.bind(instance, args, kwargs)
-        try:
-            key = handler.key_rule.key_of(bound.arguments, instance)
-        except Exception as exc:
-            if handler.on_failure is None or isinstance(exc, ConfigurationError):
-                raise
-            return handler.on_failure(Failure(handler.name, None, bound.arguments, exc, attempts=0))
-        identity = handler.identify(self.name, key, instance, bound.arguments)
+        identity = None
+        if state_of(store.client).memory_server and self._is_topic_handler(handler):
+            identity = identify_stub(self.name, handler.name, bound.arguments)
+        if identity is None:
+            try:
+                key = handler.key_rule.key_of(bound.arguments, instance)
+            except Exception as exc:
+                if handler.on_failure is None or isinstance(exc, ConfigurationError):
+                    raise
+                return handler.on_failure(
+                    Failure(handler.name, None, bound.arguments, exc, attempts=0)
+                )
+            identity = handler.identify(self.name, key, instance, bound.arguments)
         invocation = Invocation(identity, handler, function, bound, instance)
         return backend_of(store.client).run(invocation.guard(run_once(invocation, store)))
+
+    def _is_topic_handler(self, handler: Handler) -> bool:
+        return any(topic.handler is handler for topic in self._topics)
 
     def _require_store(self) -> RecordStore:
         if self._store is None:

@@ -34,6 +34,11 @@ def step_runner_for(client: AnyClient) -> StepRunner:
         # This loop is never stopped, because the client stays bound to it after the run.
         loop = asyncio.new_event_loop()
         threading.Thread(target=loop.run_forever, name="saferetry-loop", daemon=True).start()
+    return step_runner_in(loop)
+
+
+def step_runner_in(loop: asyncio.AbstractEventLoop) -> StepRunner:
+    """Return a function with which other threads run steps in this event loop."""
 
     def run_in_loop(steps: Steps[T]) -> T:
         return asyncio.run_coroutine_threadsafe(run_async(steps), loop).result()

@@ -1,8 +1,18 @@
 """Tools for testing your handlers: an in-memory client, messages, redelivery and lost replies."""
 
+from saferetry.testing._feed import feed, feed_async
 from saferetry.testing._lost_replies import lose_reply
-from saferetry.testing._messages import make_message
+from saferetry.testing._messages import DeadLetter, make_message
 from saferetry.testing._mock_client import AsyncMockClient, MockClient
 from saferetry.testing._redelivery import deliver_twice
 
-__all__ = ["AsyncMockClient", "MockClient", "deliver_twice", "lose_reply", "make_message"]
+__all__ = [
+    "AsyncMockClient",
+    "DeadLetter",
+    "MockClient",
+    "deliver_twice",
+    "feed",
+    "feed_async",
+    "lose_reply",
+    "make_message",
+]

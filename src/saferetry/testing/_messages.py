@@ -6,6 +6,7 @@ import itertools
 import json
 import time
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from saferetry._validation import extra
@@ -16,6 +17,21 @@ if TYPE_CHECKING:
 _HeaderValue = str | bytes | None
 
 _offsets = itertools.count()
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetter:
+    """A message that failed in `feed`.
+
+    Attributes:
+        topic: the dead-letter topic.
+        message: the message as it was consumed, not decoded.
+        exception: what the handler or the decoder raised.
+    """
+
+    topic: str
+    message: Message
+    exception: Exception
 
 
 def make_message(

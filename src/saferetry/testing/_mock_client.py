@@ -139,6 +139,7 @@ class MockClient(_Adapter):
     """
 
     __class__ = MongoClient  # type: ignore[assignment]  # for `isinstance`, as in `unittest.mock`
+    _loop = None  # it works in any event loop
     __enter__: Any = AbstractContextManager.__enter__  # returns this client, not mongomock's
     __aenter__: Any = AbstractAsyncContextManager.__aenter__
     __aexit__: Any = AbstractAsyncContextManager.__aexit__

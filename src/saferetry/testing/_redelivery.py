@@ -131,7 +131,8 @@ def _check_unchanged(name: str, before: set[tuple[str, str]], after: set[tuple[s
 def _check_write_counts(name: str, write_counts: list[int]) -> None:
     assert write_counts, f"{name} did nothing: if this was done before, use a new idempotency key"
     assert not write_counts[2:], (
-        f"{name} ran again on redelivery: its idempotency key must be the same each time"
+        f"{name} ran again on redelivery: its idempotency key must be the same each time. "
+        "A stub has none: use make_message for Kafka messages"
     )
     assert write_counts[1:] == write_counts[:1], (
         f"{name} wrote {write_counts[0]} times, and {sum(write_counts[1:])} times when it ran "

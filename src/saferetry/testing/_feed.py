@@ -1,0 +1,73 @@
+"""Delivers messages to a topic's handler without a broker."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextvars import copy_context
+
+from saferetry._driver.backend import is_async
+from saferetry._driver.binding import current_transaction
+from saferetry._kafka.blocking import StepRunner, step_runner_for, step_runner_in
+from saferetry._steps import run
+from saferetry._transaction.budget import RetryBudget
+from saferetry._validation import extra, require
+from saferetry.app import App
+from saferetry.testing._messages import DeadLetter
+from saferetry.testing._mock_client import MockClient
+
+
+def feed(app: App, topic: str, *messages: object) -> list[DeadLetter]:
+    """Process messages as `App.run` would, without a broker. Needs the `kafka` extra.
+
+    All options of `@app.topic` apply, and an error that would end `run` is raised. Where the
+    consumer would pause, as for `retry_on`, this retries at once, and raises the tenth error.
+
+    Args:
+        app: an app with an in-memory or a real client.
+        topic: the topic's name.
+        *messages: results of `make_message`, or just their values. Each gets this topic and the
+            next offset of its partition.
+
+    Returns:
+        The messages that went to the dead-letter topic.
+
+    Example:
+        (letter,) = feed(app, "orders", {"sku": "book"}, b"not JSON")
+        assert letter.message.value() == b"not JSON"
+    """
+    client = app._require_store().client
+    if is_async(client):
+        require(
+            asyncio._get_running_loop() is None,
+            "feed would block this event loop: await feed_async(...)",
+        )
+        if isinstance(client, MockClient):  # which is not tied to an event loop
+            return asyncio.run(feed_async(app, topic, *messages))
+    return copy_context().run(_consume, app, topic, messages, step_runner_for(client))
+
+
+async def feed_async(app: App, topic: str, *messages: object) -> list[DeadLetter]:
+    """Like `feed`, for async tests. Async handlers run in the caller's event loop."""
+    run_steps = step_runner_in(asyncio.get_running_loop()) if is_async(app.client) else run
+    return await asyncio.to_thread(_consume, app, topic, messages, run_steps)
+
+
+def _consume(
+    app: App, topic: str, messages: Sequence[object], run_steps: StepRunner
+) -> list[DeadLetter]:
+    """Process the messages. The caller provides a context that this may change."""
+    with extra("kafka"):
+        from saferetry.testing._consumer import MemoryConsumer  # noqa: PLC0415 - optional dependency
+
+    topics = {each.name: each for each in app._topics}
+    require(
+        topic in topics,
+        f"App {app.name!r} has no handler for {topic!r}; its topics are {list(topics)}",
+    )
+    consumer = MemoryConsumer(app.name, topics[topic], app._require_store(), run_steps)
+    if isinstance(app.client, MockClient) and not topics[topic].uses_transaction:
+        # Nothing joins the transaction of an unrelated client, but it refuses real clients.
+        current_transaction.set(MockClient()._new_transaction("", RetryBudget(0.0)))
+    consumer.consume(messages)
+    return consumer.dead_letters
