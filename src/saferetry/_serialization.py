@@ -1,4 +1,4 @@
-"""Conversion of a handler's result to the form in which it is stored."""
+"""Conversion of values to and from BSON."""
 
 from __future__ import annotations
 
@@ -11,12 +11,18 @@ from bson.codec_options import CodecOptions
 from bson.errors import BSONError
 
 from saferetry._driver.types import AnyClient
-from saferetry.errors import ConfigurationError
 
 # Most values have one of these immutable types, and need neither copying nor converting.
 SCALAR_TYPES = frozenset({str, int, float, bool, bytes, type(None)})
 
+MAX_DOCUMENT_BYTES = 16 * 2**20
+
+STANDARD_CODEC: CodecOptions[dict[str, Any]] = CodecOptions(
+    uuid_representation=UuidRepresentation.STANDARD
+)
 UNENCODABLE = (BSONError, OverflowError, ValueError, RecursionError)
+
+_CACHED_CODEC = "_saferetry_codec"
 
 
 def codec_of(client: AnyClient) -> CodecOptions[Any]:
@@ -24,28 +30,23 @@ def codec_of(client: AnyClient) -> CodecOptions[Any]:
     options = client.codec_options
     if options.uuid_representation:
         return options
-    return options.with_options(uuid_representation=UuidRepresentation.STANDARD)
+    cache: dict[str, CodecOptions[Any]] = vars(client)  # building options is slow
+    if _CACHED_CODEC not in cache:
+        cache[_CACHED_CODEC] = options.with_options(uuid_representation=UuidRepresentation.STANDARD)
+    return cache[_CACHED_CODEC]
 
 
-def as_stored(result: Any, handler: str, client: AnyClient) -> Any:
-    """Return a result after a BSON round trip, so that first and repeated calls get equal values.
-
-    A PyMongo write result becomes None.
+def round_trip(value: object, client: AnyClient) -> Any:
+    """Return a value as the client would read it back. A PyMongo write result becomes None.
 
     Raises:
-        ConfigurationError: the result cannot be encoded. The message names its type.
+        Exception: one of `UNENCODABLE`, whose message may contain the value.
     """
-    if type(result).__module__ == "pymongo.results":
+    if type(value).__module__ == "pymongo.results":
         return None
     codec = codec_of(client)
-    try:
-        encoded = bson.encode({"result": result}, codec_options=codec)
-        return bson.decode(encoded, codec_options=codec)["result"]
-    except UNENCODABLE as exc:
-        raise ConfigurationError(
-            f"{handler} returned a {describe_type(result, exc)}, which MongoDB cannot store for "
-            "repeated calls: return plain values. Nothing was committed"
-        ) from None  # the original message contains the value
+    encoded = bson.encode({"value": value}, codec_options=codec)
+    return bson.decode(encoded, codec_options=codec)["value"]
 
 
 def describe_type(value: object, exc: Exception) -> str:

@@ -61,6 +61,7 @@ __all__ = [
     "RetryRefusedError",
     "SafeRetryError",
     "ServerSelectionTimeoutError",
+    "StoredValueError",
     "WTimeoutError",
     "WaitQueueTimeoutError",
     "WriteConcernError",
@@ -86,6 +87,10 @@ class RetryRefusedError(SafeRetryError):
 
 class KeyReusedError(SafeRetryError):
     """An idempotency key was reused for different work. The handler did not run."""
+
+
+class StoredValueError(SafeRetryError):
+    """A stored value does not fit the type that is declared now. The function did not run."""
 
 
 class RefusedInRecordError(SafeRetryError):

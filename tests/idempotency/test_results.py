@@ -27,7 +27,7 @@ async def test_first_and_duplicate_calls_return_the_result_as_decoded_from_bson(
 
 @pytest.mark.parametrize(
     ("result", "message"),
-    [(threading.Lock(), "returned a lock"), ("x" * 2**24, "too large")],
+    [(threading.Lock(), "a lock"), ("x" * 2**24, "too large")],
     ids=type,
 )
 async def test_unstorable_result_fails_without_a_retry(service, result, message):

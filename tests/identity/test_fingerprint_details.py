@@ -43,7 +43,8 @@ DIFFERENT = {
     "nested _id": ({"to": [{}, {"_id": ANN}]}, {"to": [{}, {"_id": BOB}]}),
     "swapped _id": ([{"_id": ANN}, {"_id": BOB}], [{"_id": BOB}, {"_id": ANN}]),
     "moved _id": ([{"_id": ANN}, {}], [{}, {"_id": ANN}]),
-    "dropped _id": ({"_id": ANN}, {}),
+    "one _id dropped, one changed": ([{"_id": ANN}, {"_id": ANN}], [{}, {"_id": BOB}]),
+    "last of many _ids": ([{"_id": ANN}] * 2001, [{"_id": ANN}] * 2000 + [{"_id": BOB}]),
     "_id in a message": (message(value={"_id": ANN}), message(value={"_id": BOB})),
     "headers": (message(headers=[("op", b"add")]), message(headers=[("op", b"remove")])),
     "headers in a list": ([confluent_message(None)], [confluent_message([("op", None)])]),
@@ -58,6 +59,7 @@ DIFFERENT = {
 EQUIVALENT = {
     "order": ({"a": {"_id": ANN}, "b": {}}, {"b": {}, "a": {"_id": ANN}}),
     "added _id": ([{}, {"_id": ANN}, {}], ({"_id": BOB}, {"_id": ANN}, {"_id": BOB})),
+    "dropped _id": ({"_id": ANN}, {}),
     "numbers": ([Priority.LOW, 2.0], [1, 2]),
     "stored datetime": (NOON, NOON.replace(microsecond=123000, tzinfo=None)),
     "time zone": (NOON, NOON.astimezone(dt.timezone(dt.timedelta(hours=2)))),

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import copy
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
 from bson import SON
 
 from saferetry._driver.topology import namespace_of
 from saferetry._idempotency.odm import DocumentSnapshot
+from saferetry._identity.canonical import too_deep
 from saferetry._identity.messages import message_of
 from saferetry._serialization import SCALAR_TYPES
 
@@ -25,17 +26,32 @@ _RESTORED_IN_PLACE = (dict, OrderedDict, defaultdict, SON, list, deque)
 class ArgumentSnapshot:
     """The arguments as they were before the first attempt.
 
+    Args:
+        arguments: the call's arguments, by parameter name.
+        instance: a method's object, or None.
+        models: the models in the compared arguments, which are restored in place. Any other may
+            be a service that the whole application shares.
+
     Attributes:
         odm: the ODM documents in the arguments and on a method's object.
     """
 
-    def __init__(self, arguments: Mapping[str, Any], instance: object) -> None:
+    def __init__(
+        self, arguments: Mapping[str, Any], instance: object, models: Iterable[object] = ()
+    ) -> None:
         self.odm = DocumentSnapshot()
+        for model in models:
+            self.odm.add(model)
         if instance is not None:
             self.odm.search(instance)
         # Each container with its original items, by the container's `id`.
         self._containers: dict[int, tuple[_Container, dict[Any, Any]]] = {}
-        self._arguments = {name: self._save(value) for name, value in arguments.items()}
+        self._arguments = {}
+        for name, value in arguments.items():
+            try:
+                self._arguments[name] = self._save(value)
+            except RecursionError:
+                raise too_deep(name) from None
 
     @property
     def restores_in_place(self) -> bool:

@@ -26,8 +26,8 @@ from saferetry._idempotency.model import (
     UnitOfWork,
 )
 from saferetry._idempotency.nested import skipped_calls_are_durable
+from saferetry._idempotency.results import prepare_result
 from saferetry._idempotency.store import needs_record
-from saferetry._serialization import as_stored
 from saferetry._steps import Steps
 from saferetry._transaction.base import Transaction, TransactionProvider
 from saferetry._transaction.budget import RetryBudget
@@ -133,7 +133,7 @@ class Attempt:
     def _save_and_commit(self, returned: Any) -> Steps[Outcome]:
         transaction = self._transaction
         identity = self._work.identity
-        result = as_stored(returned, identity.handler, self._client)
+        result, stored = prepare_result(identity, returned, self._client)
         wrote = transaction.write_count(identity.digest) > 0
         try:
             # A handler that changed nothing may have seen the effects of a call with the same key.
@@ -141,7 +141,7 @@ class Attempt:
             if only_read and (yield from self._store.find(identity, transaction.session)):
                 return Retry(AlreadyCompletedError())
             if self._always_save or needs_record(identity, transaction, identity.digest, returned):
-                yield from self._store.save(identity, result, transaction.session)
+                yield from self._store.save(identity, stored, transaction.session)
             elif not transaction.sent_write:
                 return Committed(None)
         except AlreadyCompletedError as exc:

@@ -15,6 +15,7 @@ from saferetry._identity.fingerprint import FingerprintRule
 from saferetry._identity.keys import Key, KeyRule
 from saferetry._identity.messages import holds_messages
 from saferetry._identity.names import HandlerName
+from saferetry._typed.codec import ValueCodec
 from saferetry._validation import require
 from saferetry.errors import ConfigurationError
 
@@ -62,6 +63,11 @@ class Handler:
         self.key_rule = KeyRule(key, self._signature, self.origin)
         self._fingerprint_rule = FingerprintRule(same, key, self._signature, self.origin)
         self._compares_first_parameter = self.first_parameter in (same or ())
+        self._result_codec = ValueCodec(
+            *filter(None, (function, on_failure)),
+            name="return",
+            subject=f"the result of {self.origin}",
+        )
 
     def _validate(self, retry_on: Exceptions) -> None:
         function = self.function
@@ -150,7 +156,7 @@ class Handler:
             function=qualified_name,
             databases=self._fingerprint_rule.databases_of(instance),
             is_message=any(map(holds_messages, arguments.values())),
-            details=self._fingerprint_rule.details_of(arguments),
+            result_codec=self._result_codec,
             former_key=self.key_rule.former_key_of(arguments, instance),
             is_class_method=isinstance(instance, type),
         )

@@ -12,6 +12,7 @@ from saferetry._driver.types import Document
 from saferetry._idempotency.arguments import ArgumentSnapshot
 from saferetry._idempotency.handler import Handler
 from saferetry._idempotency.model import Failure
+from saferetry._idempotency.results import load_result
 from saferetry._identity.call import CallIdentity
 from saferetry._steps import Steps
 from saferetry.errors import SafeRetryError
@@ -70,7 +71,7 @@ class Invocation:
         """Return a stored result, and undo the latest attempt's changes unless it stored it."""
         if record.get("attempt", "") != self.identity.attempt_id:
             self.restore_arguments()
-        return record["result"]
+        return load_result(self.identity, record)
 
     def restore_arguments(self) -> None:
         """Undo an attempt's changes to the arguments, also for a caller that will retry."""
@@ -98,7 +99,9 @@ class Invocation:
 
     def _begin_attempt(self) -> ArgumentSnapshot:
         if self._snapshot is None:
-            self._snapshot = ArgumentSnapshot(self._bound.arguments, self._instance)
+            fingerprint = self.identity.fingerprint
+            models = fingerprint.details.models if fingerprint else ()
+            self._snapshot = ArgumentSnapshot(self._bound.arguments, self._instance, models)
         else:
             self.restore_arguments()
             self._check_documents()
@@ -110,7 +113,7 @@ class Invocation:
     def _check_documents(self) -> None:
         if self._snapshot is not None and self._snapshot.odm.is_stale:
             raise SafeRetryError(
-                f"{self.handler.origin} was rolled back, but a modified ODM document could not be, "
+                f"{self.handler.origin} was rolled back, but a modified model could not be, "
                 "because a concurrent call uses the same object. Reload it before repeating the "
                 "call, or load it inside the handler"
             )

@@ -12,9 +12,9 @@ from weakref import WeakKeyDictionary
 from saferetry._error_codes import infrastructure_cause
 from saferetry._idempotency.invocation import Invocation
 from saferetry._idempotency.model import AlreadyCompletedError
+from saferetry._idempotency.results import prepare_result
 from saferetry._idempotency.store import RecordStore, needs_record
 from saferetry._identity.call import CallIdentity
-from saferetry._serialization import as_stored
 from saferetry._steps import Sleep, Steps, backoff
 from saferetry._transaction.base import Transaction
 from saferetry._transaction.scopes import active_scopes
@@ -63,7 +63,7 @@ def _look_up_or_call(
     record = yield from store.find(identity, transaction.session)
     if record is not None:
         _skipped_calls.setdefault(transaction, []).append((store, identity))
-        return record["result"]
+        return invocation.result_of(record)
     fallback = None
     deadline = time.monotonic() + transaction.budget.seconds
     for attempt in count(1):
@@ -85,7 +85,7 @@ def _look_up_or_call(
                 raise
             result = yield fallback.call
             break
-    stored = as_stored(result, identity.handler, transaction.session.client)
+    value, stored = prepare_result(identity, result, store.client)
     if fallback is not None or needs_record(identity, transaction, savepoint, result):
         yield from store.save(identity, stored, transaction.session)
-    return stored
+    return value

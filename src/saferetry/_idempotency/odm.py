@@ -52,6 +52,10 @@ class DocumentSnapshot:
         if classes := _imported(_DOCUMENT_CLASSES):
             self._search(value, classes, _SEARCH_DEPTH)
 
+    def add(self, model: object) -> None:
+        """Save a Pydantic model or a dataclass instance, and treat it like a document."""
+        self._save(model, _imported(_DOCUMENT_CLASSES))
+
     def acquire(self) -> None:
         """Begin an attempt, and note which documents other transactions are using."""
         if not self.documents:

@@ -6,7 +6,8 @@ arguments: the fingerprint of the arguments
 arguments_v2: what that fingerprint leaves out; release 0.2 ignores it
 attempt:   which attempt committed, if the arguments are mutable
 databases: for a method, those that its object refers to
-result:    the return value
+result:    the return value in BSON's types
+result_v2: its exact form, if the return annotation needs one; release 0.2 ignores it
 expires:   when the TTL index removes the record
 """
 
@@ -15,7 +16,8 @@ from __future__ import annotations
 import datetime as dt
 from typing import Any
 
-from pymongo.errors import DuplicateKeyError
+import bson
+from pymongo.errors import DuplicateKeyError, OperationFailure
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
 
@@ -23,14 +25,17 @@ from saferetry._driver.timeouts import independent_timeout
 from saferetry._driver.topology import is_standalone
 from saferetry._driver.types import AnyClient, AnySession, Document, in_session
 from saferetry._idempotency.model import AlreadyCompletedError, CompletionStore
+from saferetry._idempotency.results import result_fields
 from saferetry._identity.call import CallIdentity
 from saferetry._retry.client_state import state_of
-from saferetry._serialization import codec_of
+from saferetry._serialization import MAX_DOCUMENT_BYTES, codec_of
 from saferetry._steps import Steps
 from saferetry._transaction.base import Transaction
 from saferetry.errors import ConfigurationError
 
 COLLECTION = "saferetry_records"
+
+_OVERFLOW = 15  # the server's code for a document that is nested too deeply
 
 # The wait for the majority lasts one retry budget, within these bounds.
 _MIN_CONFIRM_TIMEOUT = 2.0  # seconds
@@ -138,6 +143,7 @@ class RecordStore(CompletionStore):
 
         Raises:
             AlreadyCompletedError: the record exists.
+            ConfigurationError: the record is too large or too deeply nested.
         """
         if session.operation_time is None:
             now = dt.datetime.now(dt.UTC)
@@ -146,10 +152,23 @@ class RecordStore(CompletionStore):
         record = {
             "_id": identity.record_id,
             **identity.record_fields,
-            "result": result,
+            **result_fields(result),
             "expires": now + self._retention,
         }
+        size = len(bson.encode(record, codec_options=codec_of(self.client)))
+        if size > MAX_DOCUMENT_BYTES:
+            raise ConfigurationError(
+                f"{identity.handler}: the result is too large to store. Its idempotency record has "
+                f"{size:,} bytes, and the limit is 16 MiB: return an ID. Nothing was committed"
+            )
         try:
             yield lambda: self._collection.insert_one(record, **in_session(session))
         except DuplicateKeyError:
             raise AlreadyCompletedError from None
+        except OperationFailure as exc:
+            if exc.code != _OVERFLOW:
+                raise
+            raise ConfigurationError(
+                f"{identity.handler}: the result is nested deeper than MongoDB's limit of 100 "
+                "levels: return a flatter value. Nothing was committed"
+            ) from None

@@ -6,9 +6,10 @@ import hashlib
 from dataclasses import dataclass, field
 
 from saferetry._driver.types import AnyClient, Document
-from saferetry._identity.details import ArgumentDetails
+from saferetry._identity.fingerprint import Fingerprint
 from saferetry._identity.names import is_same_function
-from saferetry._serialization import as_stored
+from saferetry._serialization import round_trip
+from saferetry._typed.codec import ValueCodec
 from saferetry.errors import KeyReusedError
 
 DETAILS_FIELD = "arguments_v2"
@@ -23,11 +24,11 @@ class CallIdentity:
         app: the app's name.
         handler: the handler's name.
         key: the idempotency key.
-        fingerprint: the hash of the arguments.
+        fingerprint: the hashes of the arguments; None for a consumer's batch.
         function: the handler's qualified name; empty if it was named explicitly and so may move.
         databases: for a method, the databases that its object refers to.
         is_message: whether an argument is a Kafka message or a list of them, whatever the key.
-        details: what the fingerprint leaves out.
+        result_codec: stores the result; None for a consumer's batch.
         former_key: the key that release 0.2 derives if the key function takes a method's object.
         is_class_method: whether the call is made on a class.
         attempt_id: identifies the latest attempt, if that can have modified the caller's objects.
@@ -37,11 +38,11 @@ class CallIdentity:
     app: str
     handler: str
     key: str
-    fingerprint: bytes = b""
+    fingerprint: Fingerprint | None = None
     function: str = ""
     databases: tuple[str, ...] = ()
     is_message: bool = False
-    details: ArgumentDetails | None = None
+    result_codec: ValueCodec | None = None
     former_key: str = ""
     is_class_method: bool = False
     attempt_id: str = ""
@@ -59,11 +60,12 @@ class CallIdentity:
     @property
     def record_fields(self) -> dict[str, object]:
         """The fields of the idempotency record that describe the work."""
-        fields: dict[str, object] = {"function": self.function, "arguments": self.fingerprint}
+        fields: dict[str, object] = {"function": self.function}
         if self.databases:
             fields["databases"] = list(self.databases)
-        if self.details is not None:
-            fields[DETAILS_FIELD] = self.details.as_document()
+        if self.fingerprint is not None:
+            fields["arguments"] = self.fingerprint.digest
+            fields[DETAILS_FIELD] = self.fingerprint.as_document()
         if self.attempt_id:
             fields["attempt"] = self.attempt_id
         return fields
@@ -79,7 +81,7 @@ class CallIdentity:
         if COPY_FIELD in record and self.former_key:
             return
         # The client's type decoders have been applied to the record, so apply them here too.
-        expected = as_stored(self.record_fields, self.handler, client)
+        expected = round_trip(self.record_fields, client)
         stored_function = record.get("function")
         function = expected["function"]
         if stored_function and function and not is_same_function(stored_function, function):
@@ -89,10 +91,7 @@ class CallIdentity:
                 "own name with name=..., or put what distinguishes them into the key. If the "
                 f"handler was only moved, pass name={self.handler!r}"
             )
-        is_equal = record.get("arguments", expected["arguments"]) == expected["arguments"]
-        if is_equal and self.details is not None and DETAILS_FIELD in record:
-            is_equal = self.details.matches(record[DETAILS_FIELD])
-        if not is_equal:
+        if not self._has_same_arguments(record, expected):
             raise KeyReusedError(
                 f"{self.handler}: this idempotency key was used before with other arguments, or "
                 "the function's parameters, defaults or key have changed since. A key names one "
@@ -107,3 +106,18 @@ class CallIdentity:
                 f"{self.handler}: an object with another database has used this idempotency key. "
                 "Put the tenant into the key"
             )
+
+    def _has_same_arguments(self, record: Document, expected: Document) -> bool:
+        if self.fingerprint is None:
+            return True
+        digest = record.get("arguments", expected["arguments"])
+        has_same_digest: bool = digest == expected["arguments"]
+        if DETAILS_FIELD not in record:
+            return has_same_digest
+        details = record[DETAILS_FIELD]
+        if has_same_digest and self.fingerprint.details.matches(details):
+            return True
+        stored = details.get("normal", {"digest": digest, **details})
+        own = expected[DETAILS_FIELD].get("normal", {"digest": expected["arguments"]})
+        normal = self.fingerprint.normal or self.fingerprint
+        return stored["digest"] == own["digest"] and normal.details.matches(stored)

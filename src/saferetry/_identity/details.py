@@ -6,31 +6,46 @@ meaningful only for calls whose version 1 is equal. Changing either needs anothe
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 import hashlib
 import json
-from collections.abc import Callable, Iterable, Mapping
+import math
+from collections.abc import Iterable, Mapping
 from decimal import Decimal
 from enum import Enum
+from itertools import chain
 from typing import Any
 
 from bson import ObjectId
 
 from saferetry._driver.topology import namespace_of
+from saferetry._identity.canonical import encode
+from saferetry._identity.values import reduce
 from saferetry._serialization import SCALAR_TYPES
+from saferetry._typed.models import is_model, is_secret
+from saferetry.errors import ConfigurationError
 
 Path = tuple[str, ...]  # a parameter's name, followed by keys and indexes
+
+_MAX_ID_HASHES = 1000  # bounds the record's size; more `_id`s share hashes
 
 
 class ArgumentDetails:
     """Collects the details of a call's arguments, and compares them with stored ones.
 
     Args:
-        encode: returns the canonical BSON of a value, given the name of its parameter.
+        normal: whether to describe the arguments' normal form, and not the exact one.
+
+    Attributes:
+        models: the Pydantic models and dataclass instances that were added.
+        has_normal_form: whether a value was added whose two forms may differ.
     """
 
-    def __init__(self, encode: Callable[[str, object], bytes]) -> None:
-        self._encode = encode
+    def __init__(self, *, normal: bool) -> None:
+        self.models: list[object] = []
+        self.has_normal_form = False
+        self._normal = normal
         self._values: list[tuple[Path, str]] = []
         self._microseconds: list[tuple[Path, str]] = []
         self._ids: dict[Path, str] = {}  # for every mapping; empty if its `_id` is no ObjectId
@@ -52,12 +67,37 @@ class ArgumentDetails:
         elif isinstance(value, dt.datetime):
             if value.microsecond % 1000:
                 self._microseconds.append((path, str(value.microsecond)))
-        elif isinstance(value, Decimal | dt.date) or namespace_of(value) is not None:
+        else:
+            self._add_beyond_bson(path, value)
+
+    def _add_beyond_bson(self, path: Path, value: object) -> None:
+        if isinstance(value, Decimal):
+            self.has_normal_form = True
+            if not self._normal:
+                self._values.append((path, "not text"))
+        elif isinstance(value, dt.date) or namespace_of(value) is not None:
             self._values.append((path, "not text"))
+        elif reduced := reduce(value, normal=self._normal):
+            if is_model(value):
+                self.models.append(value)
+                self.has_normal_form = True
+            self._values.append((path, reduced.kind))
+            self.add(path, reduced.content)
+        elif isinstance(value, set | frozenset):
+            for member in value:
+                self._add_member(path, member)
+
+    def _add_member(self, path: Path, member: object) -> None:
+        """Add a value that has no position, and so shares its path with others."""
+        details = ArgumentDetails(normal=self._normal)
+        details.add_whole(path, member)
+        self.has_normal_form |= details.has_normal_form
+        self._values.append((path, json.dumps(details.as_document())))
 
     def add_whole(self, path: Path, value: object) -> None:
         """Add a value that version 1 leaves out entirely."""
-        self._values.append((path, hashlib.sha256(self._encode(path[0], value)).hexdigest()))
+        encoded = encode(path[0], value, normal=self._normal)
+        self._values.append((path, hashlib.sha256(encoded).hexdigest()))
         self.add(path, value)
 
     def _add_mapping(self, path: Path, mapping: Mapping[Any, Any]) -> None:
@@ -74,6 +114,9 @@ class ArgumentDetails:
             else:
                 self._values.append(((*path, str(key)), "key is not text"))
                 self.add((*path, str(key)), item)
+                if is_model(key) or is_secret(key):  # its text may hide a part of it
+                    with contextlib.suppress(ConfigurationError):
+                        self._add_member(path, [key, item])
 
     def _add_repeated_fields(self, path: Path, mapping: Mapping[Any, Any]) -> None:
         """Add all values of a web framework's form or query, where indexing returns only one."""
@@ -93,7 +136,7 @@ class ArgumentDetails:
         if any(self._ids.values()):
             bits = "".join("1" if self._ids[path] else "0" for path in sorted(self._ids))
             document["id_mask"] = f"{int(bits, 2):x}"
-            document["ids"] = self._hash_ids(document["id_mask"])
+            document["ids"] = " ".join(map(_hash_ids, self._group_ids(document["id_mask"])))
         return document
 
     def matches(self, stored: Mapping[str, str]) -> bool:
@@ -105,14 +148,34 @@ class ArgumentDetails:
         both_are_precise = "microseconds" in own and "microseconds" in stored
         if both_are_precise and own["microseconds"] != stored["microseconds"]:
             return False
-        # An `_id` that the first call lacked is ignored, because PyMongo adds one on insert.
-        return "ids" not in stored or self._hash_ids(stored["id_mask"]) == stored["ids"]
+        return "ids" not in stored or self._ids_match(stored["id_mask"], stored["ids"].split())
 
-    def _hash_ids(self, mask: str) -> str:
-        """Hash the `_id` of each mapping whose bit is set in a hexadecimal mask."""
+    def _ids_match(self, mask: str, hashes: list[str]) -> bool:
+        """Compare the `_id`s that both calls have.
+
+        PyMongo adds one on insert. So a repeated call has more of them if it passes the same dict
+        again, and fewer if an earlier handler that inserted the dict is skipped this time.
+        """
+        groups = self._group_ids(mask)
+        if len(groups) != len(hashes):
+            return False
+        has_more = sum(map(bool, self._ids.values())) > sum(map(bool, chain(*groups)))
+        return all(
+            _hash_ids(group) == expected if any(group) else not has_more
+            for group, expected in zip(groups, hashes, strict=True)
+        )
+
+    def _group_ids(self, mask: str) -> list[list[str]]:
+        """Return the `_id` of each mapping whose bit is set in a hexadecimal mask, in groups."""
         bits = f"{int(mask, 16):b}".zfill(len(self._ids))
-        ids = sorted(self._ids.items())
-        return _hash(each for each, bit in zip(ids, bits, strict=False) if bit == "1")
+        paths = sorted(self._ids)
+        ids = [self._ids[path] for path, bit in zip(paths, bits, strict=False) if bit == "1"]
+        size = math.ceil(len(ids) / _MAX_ID_HASHES) or 1
+        return [ids[start : start + size] for start in range(0, len(ids), size)]
+
+
+def _hash_ids(ids: list[str]) -> str:
+    return hashlib.sha256(",".join(ids).encode()).hexdigest()[:16]
 
 
 def _hash(details: Iterable[tuple[Path, str]]) -> str:

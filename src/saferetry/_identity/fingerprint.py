@@ -3,28 +3,44 @@
 from __future__ import annotations
 
 import contextlib
-import datetime as dt
 import hashlib
 import inspect
 from collections.abc import Mapping, Sequence
-from decimal import Decimal
-from enum import Enum
+from dataclasses import dataclass
 from typing import Any
 
-import bson
-from bson import ObjectId
-from bson.binary import UuidRepresentation
-from bson.codec_options import CodecOptions
-
 from saferetry._driver.topology import namespace_of
+from saferetry._identity.canonical import encode, too_deep
 from saferetry._identity.details import ArgumentDetails, Path
-from saferetry._identity.keys import Key, batch_key, require_parameter
+from saferetry._identity.keys import Key, batch_key, paths_of, require_parameter
 from saferetry._identity.messages import message_of
-from saferetry._serialization import SCALAR_TYPES, UNENCODABLE, describe_type
+from saferetry._identity.values import equals_default
+from saferetry._serialization import SCALAR_TYPES
+from saferetry._typed.models import is_model
 from saferetry._validation import require
 from saferetry.errors import ConfigurationError
 
-_CODEC: CodecOptions[dict[str, Any]] = CodecOptions(uuid_representation=UuidRepresentation.STANDARD)
+
+@dataclass(slots=True)
+class Fingerprint:
+    """The hashes of a call's arguments. Two calls match in their exact or their normal form.
+
+    Attributes:
+        digest: version 1, the SHA-256 of the compared arguments in canonical BSON.
+        details: what that leaves out.
+        normal: the same for the normal form, if that may differ from the exact one.
+    """
+
+    digest: bytes
+    details: ArgumentDetails
+    normal: Fingerprint | None = None
+
+    def as_document(self) -> dict[str, Any]:
+        """Return what is stored besides the digest."""
+        document: dict[str, Any] = self.details.as_document()
+        if self.normal is not None:
+            document["normal"] = {"digest": self.normal.digest, **self.normal.as_document()}
+        return document
 
 
 class FingerprintRule:
@@ -51,35 +67,54 @@ class FingerprintRule:
             require_parameter(name, signature, f"{origin}: same")
         self._same = same
         self._key = key
+        self._key_paths = paths_of(key)
         self._parameters = signature.parameters
+        self._listed_defaults = {
+            name: default
+            for name in same or ()
+            if _is_comparable(default := signature.parameters[name].default)
+        }
 
-    def fingerprint_of(self, arguments: Mapping[str, Any]) -> bytes:
-        """Return version 1: the SHA-256 of the compared arguments in canonical BSON.
+    def fingerprint_of(self, arguments: Mapping[str, Any]) -> Fingerprint:
+        """Return the fingerprint of a call.
 
         Raises:
             ConfigurationError: an argument cannot be encoded. The message names it.
         """
-        digest = hashlib.sha256()
-        for name in sorted(arguments):
-            if self._is_compared(name, arguments[name]):
-                digest.update(_encode(name, _message_content(arguments[name])))
-        return digest.digest()
+        fingerprint = self._hash(arguments, normal=False)
+        if fingerprint.details.has_normal_form or self._listed_defaults.keys() - arguments.keys():
+            fingerprint.normal = self._hash({**self._listed_defaults, **arguments}, normal=True)
+        return fingerprint
 
-    def details_of(self, arguments: Mapping[str, Any]) -> ArgumentDetails:
-        """Return version 2, for arguments that `fingerprint_of` has accepted."""
-        details = ArgumentDetails(_encode)
-        for name, value in arguments.items():
-            if type(value) in SCALAR_TYPES:
-                continue
-            if not self._is_compared(name, value):
-                if name == self._key and (self._same is None or name in self._same):
-                    _add_key_message(details, name, value)
-            elif isinstance(value, list) and value and message_of(value[0]):
-                for index, item in enumerate(value):
-                    self._add_argument(details, (name, str(index)), item)
-            else:
-                self._add_argument(details, (name,), value)
-        return details
+    def _hash(self, arguments: Mapping[str, Any], *, normal: bool) -> Fingerprint:
+        digest = hashlib.sha256()
+        details = ArgumentDetails(normal=normal)
+        for name in sorted(arguments):
+            value = arguments[name]
+            try:
+                if self._is_compared(name, value):
+                    digest.update(encode(name, _message_content(value), normal=normal))
+                    self._add_compared(details, name, value)
+                elif type(value) not in SCALAR_TYPES and (self._same is None or name in self._same):
+                    self._add_omitted(details, name, value)
+            except RecursionError:
+                raise too_deep(name) from None
+        return Fingerprint(digest.digest(), details)
+
+    def _add_compared(self, details: ArgumentDetails, name: str, value: object) -> None:
+        if isinstance(value, list) and value and message_of(value[0]):
+            for index, item in enumerate(value):
+                self._add_argument(details, (name, str(index)), item)
+        elif type(value) not in SCALAR_TYPES:
+            self._add_argument(details, (name,), value)
+
+    def _add_omitted(self, details: ArgumentDetails, name: str, value: object) -> None:
+        """Add what matters of the key, or of an argument that `==` takes for its default."""
+        if name in self._key_paths:
+            _add_key_message(details, name, value)
+        elif is_model(value) and not equals_default(value, self._parameters[name].default):
+            with contextlib.suppress(ConfigurationError):
+                details.add_whole((name,), value)
 
     def _add_argument(self, details: ArgumentDetails, path: Path, value: object) -> None:
         message = message_of(value)
@@ -100,7 +135,7 @@ class FingerprintRule:
         return tuple({namespace.partition(".")[0] for namespace in namespaces if namespace})
 
     def _is_compared(self, name: str, value: object) -> bool:
-        if name == self._key:
+        if name in self._key_paths:
             return False  # compared already, as text
         if self._same is not None:
             return name in self._same
@@ -114,8 +149,18 @@ def _add_key_message(details: ArgumentDetails, name: str, value: object) -> None
     """Add a message that `key=` names. Its position is used again if the topic is recreated."""
     if message := message_of(value):
         for field, content in (message.content | message.envelope).items():
-            with contextlib.suppress(ConfigurationError):  # a deserializer has made it an object
-                details.add_whole((name, field), content)
+            # A deserializer may have made it an object, and added the time of receipt.
+            if not is_model(content):
+                with contextlib.suppress(ConfigurationError):
+                    details.add_whole((name, field), content)
+
+
+def _is_comparable(default: object) -> bool:
+    try:
+        ArgumentDetails(normal=True).add_whole(("default",), default)
+    except ConfigurationError:  # a sentinel, or no default at all
+        return False
+    return True
 
 
 def _is_equal(value: object, default: object) -> bool:
@@ -131,35 +176,3 @@ def _message_content(value: object) -> object:
         return [_message_content(each) for each in value]
     message = message_of(value)
     return value if message is None else message.content
-
-
-def _encode(name: str, value: object) -> bytes:
-    try:
-        return bson.encode({name: _canonical(value)}, codec_options=_CODEC)
-    except UNENCODABLE as exc:
-        raise ConfigurationError(
-            f"the argument {name!r} is a {describe_type(value, exc)}, which cannot be compared "
-            "with that of a repeated call. Decorate the function that writes and pass it plain "
-            "values, or list the parameters that must be equal with same=(...)"
-        ) from None  # the original message contains the value
-
-
-def _canonical(value: Any) -> object:
-    """Sort keys, unify equal numbers, and convert decimals and dates, which BSON lacks."""
-    if type(value) in SCALAR_TYPES and (type(value) is not float or value % 1):
-        return value
-    if type(value) is dict or isinstance(value, Mapping):
-        keys = sorted(value, key=str)
-        if isinstance(value.get("_id"), ObjectId):  # PyMongo adds one to a document on insert
-            keys = [key for key in keys if key != "_id"]
-        return {str(key): _canonical(value[key]) for key in keys}
-    if isinstance(value, list | tuple):
-        return [_canonical(each) for each in value]
-    if isinstance(value, Enum):
-        return _canonical(value.value)
-    if isinstance(value, Decimal | dt.date) and not isinstance(value, dt.datetime):
-        return f"{type(value).__name__} {value}"
-    if isinstance(value, int | float) and value % 1 == 0 and abs(value) < 2**63:
-        return int(value)
-    namespace = namespace_of(value)
-    return value if namespace is None else namespace

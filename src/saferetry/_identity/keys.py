@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from enum import Enum
@@ -13,9 +14,12 @@ from bson import ObjectId
 
 from saferetry._identity.messages import message_of
 from saferetry._validation import require
+from saferetry.errors import ConfigurationError
 
-Key = str | Callable[..., Any] | None
+Key = str | tuple[str, ...] | Callable[..., Any] | None
 
+# An oplog entry or a duplicate key error holds the key more than once, within 16 MiB.
+_MAX_KEY_BYTES = 4 * 2**20
 _ADDRESS = re.compile(r" at (0x[0-9a-fA-F]+)>")  # as in the default `repr`
 
 
@@ -23,7 +27,8 @@ class KeyRule:
     """The `key=` option of a handler.
 
     Args:
-        key: a parameter's name, a function, or None for the position of a Kafka message.
+        key: a path such as "order" or "order.id", a tuple of paths, a function, or None for the
+            position of a Kafka message.
         signature: the handler's signature.
         origin: the handler's name for error messages.
 
@@ -32,12 +37,15 @@ class KeyRule:
     """
 
     def __init__(self, key: Key, signature: inspect.Signature, origin: str) -> None:
+        paths = paths_of(key)
+        are_paths = paths and all(isinstance(each, str) and all(each.split(".")) for each in paths)
         require(
-            key is None or isinstance(key, str) or callable(key),
-            f"{origin}: key is a parameter's name or a function, not {key!r}",
+            key is None or are_paths or callable(key),
+            f"{origin}: key is a parameter's name or a function, or else a path such as "
+            f'"order.id" or a tuple of names and paths, not {key!r}',
         )
-        if isinstance(key, str):
-            require_parameter(key, signature, f"{origin}: key")
+        for path in paths:
+            require_parameter(path.partition(".")[0], signature, f"{origin}: key")
         self._key = key
         self._origin = origin
         self._defaults = {name: each.default for name, each in signature.parameters.items()}
@@ -54,10 +62,12 @@ class KeyRule:
         Raises:
             TypeError: the key is empty or has an unsupported type.
             ConfigurationError: there is neither a `key=` nor a Kafka message, or the key
-                contains a memory address.
+                is too long or contains a memory address.
         """
         if isinstance(self._key, str):
-            value = arguments.get(self._key, self._defaults[self._key])
+            value = self._follow(self._key, arguments, instance)
+        elif isinstance(self._key, tuple):
+            value = tuple(self._follow(path, arguments, instance) for path in self._key)
         elif self._key is None:
             value = next(iter(arguments.values()), None)
             require(
@@ -73,9 +83,30 @@ class KeyRule:
         else:
             value = self._key(next(iter(arguments.values())))
         key = self._as_text(value)
+        if (size := len(key.encode(errors="replace"))) > _MAX_KEY_BYTES:
+            raise ConfigurationError(
+                f"{self._origin}: the idempotency key has {size:,} bytes, and the limit is 4 MiB: "
+                "use an ID or a hash. The handler did not run"
+            )
         if callable(self._key):
             self._refuse_addresses(key, arguments, instance)
         return key
+
+    def _follow(self, path: str, arguments: Mapping[str, Any], instance: object) -> Any:
+        """Return the value at a path, whose steps are attributes or the keys of mappings."""
+        name, *steps = path.split(".")
+        value = arguments.get(name, self._defaults[name])
+        if instance is not None and name == self._first_parameter:
+            value = instance
+        for step in steps:
+            try:
+                value = value[step] if isinstance(value, Mapping) else getattr(value, step)
+            except (KeyError, AttributeError):
+                raise TypeError(
+                    f"{self._origin}: the idempotency key is {path!r}, but the "
+                    f"{type(value).__name__} has no {step!r}"
+                ) from None
+        return value
 
     def former_key_of(self, arguments: Mapping[str, Any], instance: object) -> str:
         """Return the key that 0.2 derives if the key function takes the object, or else ""."""
@@ -103,6 +134,8 @@ class KeyRule:
     def _as_text(self, value: object) -> str:
         if message := message_of(value):
             return message.position
+        if isinstance(value, tuple) and value:
+            return json.dumps([self._as_text(part) for part in value], ensure_ascii=False)
         if isinstance(value, Enum):
             value = value.value
         if isinstance(value, bytes):
@@ -110,11 +143,18 @@ class KeyRule:
         is_supported = isinstance(value, str | int | UUID | ObjectId)
         if is_supported and not isinstance(value, bool) and value != "":
             return str(value)
-        found = type(value).__name__ if value != "" else "empty"
+        found = type(value).__name__ if value not in ("", ()) else "empty"
         raise TypeError(
             f"{self._origin}: an idempotency key must be a string, an integer, a UUID, an ObjectId "
-            f"or bytes, not {found}"
+            f"or bytes, or a tuple of these, not {found}"
         )
+
+
+def paths_of(key: Key) -> tuple[str, ...]:
+    """Return the parameter names and paths that a `key=` option lists."""
+    if isinstance(key, str):
+        return (key,)
+    return key if isinstance(key, tuple) else ()
 
 
 def batch_key(messages: Sequence[object]) -> str:

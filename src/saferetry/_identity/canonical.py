@@ -1,0 +1,84 @@
+"""The canonical BSON of an argument. For what release 0.2 accepts, the exact form is frozen."""
+
+from __future__ import annotations
+
+import datetime as dt
+from collections.abc import Mapping
+from decimal import Decimal
+from enum import Enum
+from typing import Any
+
+import bson
+from bson import Code, ObjectId
+
+from saferetry._driver.topology import namespace_of
+from saferetry._identity.values import INT64_RANGE, normal_number, reduce
+from saferetry._serialization import SCALAR_TYPES, STANDARD_CODEC, UNENCODABLE, describe_type
+from saferetry.errors import ConfigurationError
+
+MAX_DEPTH = 200  # MongoDB accepts no deeper document
+
+_ANY_SET = Code("set")  # its members are in the details
+
+
+def encode(name: str, value: object, *, normal: bool) -> bytes:
+    """Return the canonical BSON of an argument's exact or normal form.
+
+    Raises:
+        ConfigurationError: the argument cannot be encoded. The message names it.
+    """
+    try:
+        return bson.encode(
+            {name: _canonical(value, 0, normal=normal)}, codec_options=STANDARD_CODEC
+        )
+    except RecursionError:
+        raise too_deep(name) from None
+    except UNENCODABLE as exc:
+        raise ConfigurationError(
+            f"the argument {name!r} is a {describe_type(value, exc)}, which cannot be compared "
+            "with that of a repeated call. Pass plain values, dataclasses or Pydantic models, or "
+            "list the parameters that must be equal with same=(...)"
+        ) from None  # the original message contains the value
+
+
+def too_deep(name: str) -> ConfigurationError:
+    """Return the error for an argument that exceeds the nesting limit."""
+    return ConfigurationError(
+        f"the argument {name!r} contains itself, or is nested deeper than the limit of "
+        f"{MAX_DEPTH} levels: pass a flatter value. The handler did not run"
+    )
+
+
+def _canonical(value: Any, depth: int, *, normal: bool) -> object:
+    """Sort keys, unify equal numbers, and convert the types that BSON lacks."""
+    if depth > MAX_DEPTH:
+        raise RecursionError
+    if type(value) is int:
+        return value if value in INT64_RANGE else normal_number(Decimal(value))
+    if type(value) in SCALAR_TYPES and (type(value) is not float or value % 1):
+        return value
+    if type(value) is dict or isinstance(value, Mapping):
+        keys = sorted(value, key=str)
+        if isinstance(value.get("_id"), ObjectId):  # PyMongo adds one to a document on insert
+            keys = [key for key in keys if key != "_id"]
+        return {str(key): _canonical(value[key], depth + 1, normal=normal) for key in keys}
+    if isinstance(value, list | tuple):
+        return [_canonical(each, depth + 1, normal=normal) for each in value]
+    if isinstance(value, Enum):
+        return _canonical(value.value, depth, normal=normal)
+    if reduced := reduce(value, normal=normal):
+        return _canonical(reduced.content, depth, normal=normal)
+    return _canonical_leaf(value, normal=normal)
+
+
+def _canonical_leaf(value: object, *, normal: bool) -> object:
+    if normal and isinstance(value, Decimal):
+        return normal_number(value)
+    if isinstance(value, Decimal | dt.date) and not isinstance(value, dt.datetime):
+        return f"{type(value).__name__} {value}"
+    if isinstance(value, int | float) and value % 1 == 0 and abs(value) < 2**63:
+        return int(value)
+    if isinstance(value, set | frozenset):
+        return _ANY_SET
+    namespace = namespace_of(value)
+    return value if namespace is None else namespace

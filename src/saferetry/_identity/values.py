@@ -1,0 +1,147 @@
+"""Reduces the arguments that BSON lacks, such as models, to values that can be fingerprinted.
+
+A value has an *exact* form, with all its fields, and a *normal* form without what may differ in a
+repeated call: defaults, generated values and a decimal's trailing zeros.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime as dt
+import re
+from collections import OrderedDict, deque
+from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
+from functools import cached_property
+from pathlib import PurePath
+from types import FunctionType
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from bson import Code, ObjectId
+
+from saferetry._typed.equality import is_faithful
+from saferetry._typed.models import fields_of, is_instance, is_model, is_pydantic_model, is_secret
+
+INT64_RANGE = range(-(2**63), 2**63)
+
+_NO_ROUNDING = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN, traps=[])
+_CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, deque, OrderedDict, str, int, Decimal)
+_ID_AS_TEXT = re.compile(r"[0-9a-f]{24}|[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}")
+# The text of these modules' values, such as addresses and URLs, says all about them.
+_TEXT_MODULES = ("fractions", "ipaddress", "pydantic.networks", "pydantic_core", "zoneinfo")
+
+
+class Reduced(NamedTuple):
+    """A value's kind, which tells `Credit(5)` from `Debit(5)`, and its content."""
+
+    kind: str
+    content: object
+
+
+def reduce(value: Any, *, normal: bool) -> Reduced | None:
+    """Return the exact or the normal form of a value, or None if it needs or has none."""
+    if isinstance(value, str | bytes | int | float | ObjectId | UUID | dt.date):
+        return None
+    if is_model(value):
+        name = type(value).__name__.partition("[")[0]
+        return Reduced(f"model {name}", _content_of(value, normal=normal))
+    if is_secret(value):
+        return Reduced("secret", value.get_secret_value())
+    if isinstance(value, deque):
+        return Reduced("deque", list(value))
+    if isinstance(value, dt.timedelta):
+        return Reduced("timedelta", [value.days, value.seconds, value.microseconds])
+    if isinstance(value, PurePath):
+        return Reduced("path", value.as_posix())
+    if isinstance(value, dt.time | complex) or type(value).__module__.startswith(_TEXT_MODULES):
+        return Reduced(type(value).__name__, str(value))
+    if is_instance(value, "beanie", "Link"):
+        return Reduced("link", value.ref)
+    return None
+
+
+def normal_number(number: Decimal) -> object:
+    """Return one BSON value for all numbers that equal this one."""
+    if number.is_finite():
+        if INT64_RANGE.start < number < INT64_RANGE.stop and number == int(number):
+            return int(number)
+        if Decimal.from_float(float(number)) == number:  # noqa: FURB164 - signals nothing
+            return float(number)
+    return Code(_NO_ROUNDING.to_sci_string(number.normalize(_NO_ROUNDING)))  # equals no string
+
+
+def _content_of(model: Any, *, normal: bool) -> dict[str, Any]:
+    content = fields_of(model)
+    if is_instance(model, "beanie", "Document"):
+        # Beanie assigns these and its private attributes on insert, as PyMongo does `_id`.
+        content.pop("revision_id", None)
+        if isinstance(content.get("id"), ObjectId) and not _is_generated(model, "id"):
+            content["_id"] = content.pop("id")
+    else:
+        content = _attributes_of(model) | content
+    if normal:
+        for name, field in _declarations_of(model).items():
+            if name in content and (
+                _is_default(content[name], field) or _is_generated(model, name)
+            ):
+                del content[name]
+    return content
+
+
+def _attributes_of(model: Any) -> dict[str, Any]:
+    """Return the state that a model may have besides its fields."""
+    if is_pydantic_model(model):
+        # Where a field has an alias, an extra item can have its name.
+        extra = model.model_extra or {}
+        hidden = {f"extra {name}": extra[name] for name in extra.keys() & type(model).model_fields}
+        return hidden | dict(model.__pydantic_private__ or {})
+    return {
+        name: value
+        for name, value in getattr(model, "__dict__", {}).items()
+        if not name.startswith("__")
+        and not isinstance(getattr(type(model), name, None), cached_property)
+    }
+
+
+def _declarations_of(model: Any) -> dict[str, Any]:
+    """Return, by name, objects with the attributes `default` and `default_factory`."""
+    if is_pydantic_model(model):
+        return {**type(model).model_fields, **type(model).__private_attributes__}
+    fields = {field.name: field for field in dataclasses.fields(model)}
+    return {**fields, **getattr(type(model), "__pydantic_fields__", {})}
+
+
+def _is_default(value: object, field: Any) -> bool:
+    factory = field.default_factory
+    if factory is type(value) and is_model(value):
+        return not _content_of(value, normal=True)
+    return equals_default(value, factory() if _is_constant(factory) else field.default)
+
+
+def equals_default(value: object, default: object) -> bool:
+    """Return whether a value equals a default, also in fields that `==` ignores."""
+    try:
+        return value is default or (value == default and is_faithful(value, default, in_model=True))
+    except Exception:  # noqa: BLE001 - an array has no truth value
+        return False
+
+
+def _is_constant(factory: object) -> bool:
+    """Return whether a default factory is safe to call. Others may draw a sequence number."""
+    if isinstance(factory, FunctionType):
+        code = factory.__code__
+        return not (code.co_names or code.co_freevars or code.co_argcount)
+    return getattr(factory, "__origin__", factory) in _CONSTANT_FACTORIES
+
+
+def _is_generated(model: Any, name: str) -> bool:
+    """Return whether a field holds an ID or a time that is new whenever a request is parsed."""
+    if not is_pydantic_model(model) or name in model.model_fields_set:
+        return False
+    field = type(model).model_fields.get(name)
+    if field is None or field.default_factory is None:
+        return False
+    value = getattr(model, name)
+    if isinstance(value, str):
+        return _ID_AS_TEXT.fullmatch(value) is not None
+    return isinstance(value, UUID | ObjectId | dt.datetime)

@@ -1,0 +1,1 @@
+"""Stores values of any declared type, and rebuilds them from a function's annotations."""

@@ -1,0 +1,59 @@
+"""A stricter equality than `==`, which ignores some fields and most types."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from decimal import Decimal
+from typing import Any
+
+from bson import Int64
+
+from saferetry._typed.models import fields_of, is_model
+from saferetry._typed.write_results import WRITE_RESULTS, arguments_of
+
+# A type checker accepts the first where the second is declared.
+_PROMOTIONS = {(int, float), (Int64, int), (Int64, float)}
+
+
+def is_faithful(original: Any, copy: Any, *, in_model: bool = False) -> bool:
+    """Return whether a copy has the types and values of the original.
+
+    Args:
+        original: any value.
+        copy: what would take its place.
+        in_model: accept an equal value of another type, such as `Decimal(0)` for a default of 0.
+    """
+    has_same_type = _class_of(original) is _class_of(copy)
+    if is_model(original):
+        return has_same_type and is_faithful(fields_of(original), fields_of(copy), in_model=True)
+    if isinstance(original, Mapping) and isinstance(copy, Mapping):
+        return original.keys() == copy.keys() and all(
+            is_faithful(item, copy[key], in_model=in_model) for key, item in original.items()
+        )
+    if not (has_same_type or in_model or _is_promotion(original, copy)):
+        return False
+    if isinstance(original, list | tuple | deque) and isinstance(copy, list | tuple | deque):
+        return len(original) == len(copy) and all(
+            is_faithful(*pair, in_model=in_model) for pair in zip(original, copy, strict=True)
+        )
+    if isinstance(original, set | frozenset) and original == copy:
+        copies = {item: item for item in copy}
+        return all(is_faithful(item, copies[item], in_model=in_model) for item in original)
+    if has_same_type and isinstance(original, WRITE_RESULTS):
+        return is_faithful(arguments_of(original), arguments_of(copy))
+    if has_same_type and isinstance(original, float | Decimal) and str(original) == str(copy):
+        return True  # NaN does not equal itself
+    return bool(original == copy)
+
+
+def _class_of(value: object) -> object:
+    """Return a value's class; `Page` for the class that Pydantic creates for `Page[Order]`."""
+    generic = getattr(type(value), "__pydantic_generic_metadata__", {})
+    return generic.get("origin") or type(value)
+
+
+def _is_promotion(original: object, copy: object) -> bool:
+    return (type(original), type(copy)) in _PROMOTIONS or (
+        isinstance(original, tuple) and type(copy) is tuple
+    )

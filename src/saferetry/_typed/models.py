@@ -1,0 +1,60 @@
+"""Reads Pydantic models, dataclasses and secrets, without importing Pydantic."""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections import deque
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from saferetry._serialization import SCALAR_TYPES
+
+
+def is_instance(value: object, module: str, *names: str) -> bool:
+    """Return whether a value belongs to one of the classes of an optional library."""
+    if module not in sys.modules:
+        return False
+    namespace = vars(sys.modules[module])
+    return any(namespace.get(name) in type(value).__mro__ for name in names)
+
+
+def is_pydantic_model(value: object) -> bool:
+    """Return whether a value is a model of Pydantic 2."""
+    return hasattr(type(value), "__pydantic_fields_set__")
+
+
+def is_model(value: object) -> bool:
+    """Return whether a value is a Pydantic model or a dataclass instance."""
+    return is_pydantic_model(value) or dataclasses.is_dataclass(type(value))
+
+
+def is_secret(value: object) -> bool:
+    """Return whether a value is one of Pydantic's secrets, which all print alike."""
+    return is_instance(value, "pydantic.types", "Secret", "SecretStr", "SecretBytes")
+
+
+def fields_of(model: Any) -> dict[str, Any]:
+    """Return all fields of a model, including those that its serializer or `==` leaves out."""
+    if is_pydantic_model(model):
+        names = list(type(model).model_fields)
+        extra = model.model_extra or {}
+    else:
+        names = [field.name for field in dataclasses.fields(model)]
+        extra = {}
+    return extra | {name: getattr(model, name) for name in names if hasattr(model, name)}
+
+
+def pydantic_models_in(value: object, path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the Pydantic models that a value is or holds, each with its path."""
+    if type(value) in SCALAR_TYPES:
+        return
+    if is_pydantic_model(value):
+        yield path, value
+    if is_model(value):
+        value = fields_of(value)
+    elif isinstance(value, list | tuple | deque):
+        value = dict(enumerate(value))
+    if isinstance(value, Mapping):
+        for key, item in value.items():
+            yield from pydantic_models_in(item, f"{path}/{key}")
