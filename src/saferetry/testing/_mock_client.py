@@ -14,9 +14,11 @@ from unittest import mock
 
 import wrapt
 from pymongo.errors import OperationFailure
+from pymongo.read_concern import ReadConcern
+from pymongo.write_concern import WriteConcern
 
 from saferetry._driver.backend import is_async
-from saferetry._driver.binding import bound_session, transaction_of
+from saferetry._driver.explicit_session import new_explicit_session
 from saferetry._driver.types import AnyClient, AnySession
 from saferetry._error_codes import Code
 from saferetry._retry.client_state import ClientState
@@ -25,13 +27,13 @@ from saferetry._transaction.budget import RetryBudget
 from saferetry.client import AsyncMongoClient, MongoClient
 from saferetry.settings import Settings
 from saferetry.testing._mongomock import mongomock, supported_options
+from saferetry.testing._sessions import joined_transaction
 from saferetry.testing._transaction import MemoryTransaction
 
 _WRITE_PREFIXES = ("insert_", "update_", "replace_", "delete_", "bulk_", "find_one_and_")
 _NOT_IN_TRANSACTIONS = (
     "command",
     "drop",
-    "estimated_",
     "list_collection",
     "list_database",
     "rename",
@@ -106,8 +108,7 @@ class _Adapter(_ObjectProxy):  # type: ignore[misc]  # untyped base
         """Call a method, in the current handler's transaction if there is one."""
         name = method.__name__
         operation = partial(method, *args, **supported_options(kwargs))
-        transaction = transaction_of(session or bound_session(self._self_client))
-        with _operation_lock:
+        with joined_transaction(self._self_client, session) as transaction, _operation_lock:
             if isinstance(transaction, MemoryTransaction):
                 if name.startswith(_NOT_IN_TRANSACTIONS):
                     error = OperationFailure(
@@ -130,7 +131,7 @@ class MockClient(_Adapter):
 
     Each instance is a separate server. Pass it to an `App`, or set `app.client` if the handlers
     are decorated already. Handlers run one at a time, so there are no write conflicts. It has no
-    sessions and no GridFS, and supports only mongomock's queries and updates. `retry_on` gives up
+    GridFS, and supports only mongomock's queries and updates. `retry_on` gives up
     after one second. Of the arguments, only the default database in `host` and `tz_aware` count.
 
     Example:
@@ -143,6 +144,8 @@ class MockClient(_Adapter):
     __enter__: Any = AbstractContextManager.__enter__  # returns this client, not mongomock's
     __aenter__: Any = AbstractAsyncContextManager.__aenter__
     __aexit__: Any = AbstractAsyncContextManager.__aexit__
+    read_concern = ReadConcern()
+    write_concern = WriteConcern()
 
     def __init__(self, host: str = "mongodb://localhost/test", **options: Any) -> None:
         super().__init__(mongomock.MongoClient(host, **options), self)
@@ -152,6 +155,13 @@ class MockClient(_Adapter):
 
     def append_metadata(self, driver_info: object) -> None:
         """Ignore a library's addition to the connection handshake."""
+
+    def start_session(self, **options: Any) -> Any:
+        """Start a session. Its transactions work only inside a handler."""
+        return new_explicit_session(self, options)
+
+    def _return_server_session(self, server_session: object) -> None:
+        """Ignore the end of a session, because there is no pool."""
 
     def _new_transaction(self, digest: str, budget: RetryBudget) -> MemoryTransaction:
         return MemoryTransaction(self, digest, budget, self._self_transactions)

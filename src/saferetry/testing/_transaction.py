@@ -14,8 +14,9 @@ from pymongo.errors import OperationFailure
 from saferetry._driver.types import AnyClient, AnySession, Document
 from saferetry._error_codes import Code, is_transient
 from saferetry._steps import Sleep, Steps
-from saferetry._transaction.base import Transaction, TransactionProvider, active_scopes
+from saferetry._transaction.base import Transaction, TransactionProvider
 from saferetry._transaction.budget import RetryBudget
+from saferetry._transaction.scopes import active_scopes
 from saferetry._transaction.state import Trigger
 from saferetry.errors import RefusedInRecordError
 
@@ -94,7 +95,10 @@ class MemoryTransaction(Transaction):
             }
             self._writes.append(_Write(active_scopes.get() | {self._digest}, documents, previous))
 
-    def roll_back_to(self, savepoint: object, error: BaseException | None = None) -> None:  # noqa: ARG002
+    def roll_back_to(self, savepoint: object, error: BaseException | None = None) -> None:
+        if self._is_overwritten(savepoint):  # the undo log would erase the later write too
+            self.lifecycle.doom(error, retry=False)
+            return
         undone = [write for write in self._writes if savepoint in write.scopes]
         self._writes = [write for write in self._writes if savepoint not in write.scopes]
         for write in reversed(undone):
@@ -104,8 +108,20 @@ class MemoryTransaction(Transaction):
                 else:
                     write.documents[key] = document
 
+    def _is_overwritten(self, savepoint: object) -> bool:
+        """Return whether a write outside a savepoint has changed one of its documents since."""
+        changed: set[tuple[int, object]] = set()
+        for write in self._writes:
+            documents = {(id(write.documents), key) for key in write.previous}
+            if savepoint in write.scopes:
+                changed |= documents
+            elif changed & documents:
+                return True
+        return False
+
     def join(self) -> Steps[None]:
         yield Sleep(0)
+        yield from self._wait_until(lambda: not self.inner_savepoints, "the commit")
         if self._refusal is not None:
             raise self._refusal  # from here, neither the handler nor `on_failure` can hide it
 
