@@ -2,6 +2,7 @@
 #   make demo          real faults on a real mongod: what PyMongo does, what saferetry does
 #   make test          lint, types, layers, packages and all tests, on MongoDB 8.0; another series: MONGODB=7.0
 #   make pytest        the tests alone: PYTEST_ARGS=tests/retry
+#   make example       the example service's types and tests, against the built wheel
 #   make matrix        the tests on MongoDB 6.0, 7.0, 8.0 and 8.3: VERSIONS="7.0 8.3"
 #   make campaign      random handlers under random faults: SEED=7 RECORDS=4000 NODES=3 MONGODB=8.3 PYMONGO=4.17.0
 #                      on a sharded cluster: TOPOLOGY=sharded; until so many faults were seen: FAULTS=10000
@@ -31,7 +32,7 @@ export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help mongod demo test pytest matrix lint format packages campaign campaign-long mutants soak driver-suite suites bench docs clean
+.PHONY: help mongod demo test pytest matrix lint format packages example campaign campaign-long mutants soak driver-suite suites bench docs clean
 .DELETE_ON_ERROR:
 
 help:
@@ -89,6 +90,15 @@ packages: $(VENV)/.dev
 	$(BIN)/python -m venv .out/venv
 	.out/venv/bin/python -m pip install --quiet --disable-pip-version-check .out/dist/*.whl
 	.out/venv/bin/python -I -c 'import importlib.resources as r, saferetry; assert r.files("saferetry").joinpath("py.typed").is_file()'
+
+# In the wheel's venv, so the example sees only what a user would install.
+example: WHEEL_PYTHON := $(abspath .out/venv)/bin/python -I
+example: mongod packages
+	$(BIN)/python -I -m pip --python .out/venv install --quiet --disable-pip-version-check \
+		"$$(echo .out/dist/*.whl)[kafka,lab,pydantic,testing]" --group examples/order_service/pyproject.toml:dev
+	cd examples/order_service && $(WHEEL_PYTHON) -m mypy --strict orders tests
+	cd examples/order_service && $(WHEEL_PYTHON) -m mypy --strict -c "$$(cat ../../tests/import_swap_types.py)"
+	cd examples/order_service && $(WHEEL_PYTHON) -m pytest
 
 ifdef PYMONGO
 campaign campaign-long: export PYTHONPATH := $(abspath .out/pymongo-$(PYMONGO))

@@ -1,0 +1,1 @@
+"""An order service: orders arrive over HTTP, and their payments through Kafka."""
