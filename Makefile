@@ -3,6 +3,8 @@
 #   make test          lint, types, layers, packages and all tests, on MongoDB 8.0; another series: MONGODB=7.0
 #   make pytest        the tests alone: PYTEST_ARGS=tests/retry
 #   make example       the example service's types and tests, against the built wheel
+#   make test-kafka    the Kafka tests on Apache Kafka; needs Java 17 and Maven
+#   make chaos         consumers under faults on three Kafka brokers: MESSAGES=20000 MODES=batch PROTOCOLS=consumer
 #   make matrix        the tests on MongoDB 6.0, 7.0, 8.0 and 8.3: VERSIONS="7.0 8.3"
 #   make campaign      random handlers under random faults: SEED=7 RECORDS=4000 NODES=3 MONGODB=8.3 PYMONGO=4.17.0
 #                      on a sharded cluster: TOPOLOGY=sharded; until so many faults were seen: FAULTS=10000
@@ -32,7 +34,7 @@ export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help mongod demo test pytest matrix lint format packages example campaign campaign-long mutants soak driver-suite suites bench docs clean
+.PHONY: help mongod kafka demo test test-kafka chaos pytest matrix lint format packages example campaign campaign-long mutants soak driver-suite suites bench docs clean
 .DELETE_ON_ERROR:
 
 help:
@@ -65,6 +67,16 @@ test: mongod lint packages pytest
 
 pytest: mongod
 	$(PYTEST) $(PYTEST_ARGS)
+
+kafka: $(VENV)/.dev
+	@$(BIN)/python -m tests.support.prepare_kafka
+
+test-kafka: kafka mongod
+	KAFKA_SERVER=apache $(PYTEST) -m kafka $(PYTEST_ARGS)
+
+chaos: kafka mongod
+	$(BIN)/python -m tests.chaos --messages $(or $(MESSAGES),20000) \
+		$(if $(MODES),--modes $(MODES)) $(if $(PROTOCOLS),--protocols $(PROTOCOLS))
 
 matrix:
 	@failed=; for version in $(VERSIONS); do \

@@ -74,13 +74,13 @@ def reset_log_level() -> None:
     logging.getLogger().setLevel(logging.WARNING)
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    """Register the marker for tests that the embedded broker cannot run."""
-    config.addinivalue_line("markers", "apache_kafka: needs Apache Kafka; see `make test-kafka`")
-
-
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect the tests that need Apache Kafka when the broker is the embedded one."""
+    """Mark the tests that use a broker, and deselect those that the embedded one cannot run."""
+    for item in items:
+        has_broker = {"kafka", "own_kafka"}.intersection(getattr(item, "fixturenames", ()))
+        if has_broker or item.get_closest_marker("apache_kafka"):
+            item.add_marker("kafka")
     if uses_embedded_broker():
         deselected = [item for item in items if item.get_closest_marker("apache_kafka")]
         config.hook.pytest_deselected(items=deselected)

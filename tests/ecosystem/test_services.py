@@ -145,6 +145,7 @@ def test_apscheduler_job_fired_twice_takes_effect_once(shop: Shop, billing: App)
     assert shop.orders("item") == ONE_ORDER
 
 
+@pytest.mark.kafka
 async def test_faststream_message_read_by_two_consumers_takes_effect_once(shop: Shop) -> None:
     handled = []
     async with AsyncMongoClient[Any](shop.uri) as client:
@@ -160,7 +161,7 @@ async def test_faststream_message_read_by_two_consumers_takes_effect_once(shop: 
             await place(message.raw_message)
             handled.append(message)
 
-        with Broker() as kafka:
+        with Broker(dedicated=True) as kafka:
             kafka.create_topic("orders")
             kafka.produce("orders", b"book")
             shop.lose_replies()

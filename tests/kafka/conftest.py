@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.conftest import RawClient
-from tests.kafka.shop import Shop
+from tests.kafka.shop import GROUP_PROTOCOLS, Shop
 from tests.support import Mongod
 from tests.support.broker import Broker
 from tests.support.driving import short_heartbeats
@@ -53,3 +53,9 @@ def own_kafka() -> Iterator[Broker]:
     """A dedicated broker, which the test may pause or stop."""
     with Broker(dedicated=True) as broker:
         yield broker
+
+
+@pytest.fixture(params=GROUP_PROTOCOLS)
+def protocol(request: pytest.FixtureRequest) -> dict[str, Any]:
+    """The setting for each group protocol. The test must be marked `apache_kafka`."""
+    return {"group.protocol": request.param}

@@ -10,33 +10,29 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import itertools
-import json
-import os
 import random
-import signal
-import subprocess
 import sys
 import threading
 import time
 from collections import Counter
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import bson
 from confluent_kafka import ConsumerGroupState
-from confluent_kafka.admin import AdminClient
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
 from saferetry._demo.mongod import Mongod
 from saferetry._demo.proxy import Fault, Proxy
-from tests.kafka.worker import MODES, Job
-from tests.support import random_name
-from tests.support.broker import Broker
+from tests.chaos.fleet import Fleet
+from tests.chaos.harness import Damage, is_balanced
+from tests.chaos.numbering import Numbering
+from tests.kafka.worker import MODES
+from tests.support.broker import Broker, uses_embedded_broker
 from tests.support.replica_set import ReplicaSet
 
 _POLL_INTERVAL = 6.0  # max.poll.interval.ms, in seconds
@@ -54,19 +50,15 @@ class Outcome:
     """The result of a chaos run.
 
     Attributes:
-        duplicates: The number of writes that were applied more than once.
-        missing: The number of messages whose writes are absent.
+        damage: The writes that are absent, repeated or not in offset order.
         lost: The number of missing messages that lie below the stored offset.
-        out_of_order: The number of writes that were not applied in offset order.
         slowest_shutdown: The longest time that a consumer took to exit after SIGTERM, in seconds.
-        errors: The last line of output of each consumer that crashed.
+        errors: The last output of each consumer that crashed.
     """
 
     messages: int
-    duplicates: int = 0
-    missing: int = 0
+    damage: Damage = field(default_factory=Damage)
     lost: int = 0
-    out_of_order: int = 0
     seconds: float = 0.0
     slowest_shutdown: float = 0.0
     errors: list[str] = field(default_factory=list)
@@ -75,10 +67,7 @@ class Outcome:
     @property
     def passed(self) -> bool:
         """Whether all writes were applied once and in order, and no consumer crashed or hung."""
-        return (
-            not (self.duplicates or self.missing or self.out_of_order or self.errors)
-            and self.slowest_shutdown < 10
-        )
+        return self.damage == Damage() and not self.errors and self.slowest_shutdown < 10
 
     def __str__(self) -> str:
         faults = ", ".join(f"{count} {fault}" for fault, count in sorted(self.faults.items()))
@@ -86,8 +75,7 @@ class Outcome:
         return (
             f"{self.messages} messages in {self.seconds:.0f} s, "
             f"slowest shutdown {self.slowest_shutdown:.1f} s: "
-            f"{self.duplicates} duplicates, {self.missing} missing ({self.lost} lost), "
-            f"{self.out_of_order} out of order; {faults}{crashes}"
+            f"{self.damage}, {self.lost} lost; {faults}{crashes}"
         )
 
 
@@ -102,7 +90,6 @@ class ChaosRun:
         self._partitions = partitions
         self._nodes = nodes
         self._random = random.Random(seed)
-        self._name = random_name("proof")
         self._last_loss_at = 0.0
         # Each fault occurs once, so that a short run covers them all; later ones are random.
         self._faults = iter(_FAULTS)
@@ -111,7 +98,6 @@ class ChaosRun:
         self._to_lose = [
             bson.encode({"partition": each, "offset": 0})[4:-1] for each in range(partitions)
         ] * 2
-        self._consumers: dict[subprocess.Popen[bytes], Path] = {}  # and their logs
 
     def run(self, messages: int, seconds: float) -> Outcome:
         """Produce messages while injecting faults, then verify the resulting writes.
@@ -126,35 +112,34 @@ class ChaosRun:
             self._start_servers(stack)
             producer = threading.Thread(target=self._produce, args=(messages, seconds))
             producer.start()
-            for _ in range(self._consumer_count):
-                self._start_consumer()
-            while producer.is_alive():
-                self._inject_fault()
-            producer.join()
-            self._wait_until_processed(messages)
-            for consumer in list(self._consumers):
-                self._stop_consumer(consumer)
+            with self._fleet.running(self._consumer_count):
+                while producer.is_alive():
+                    self._inject_fault()
+                self._wait_until_processed(messages)
+            self.outcome.errors = self._fleet.errors
+            self.outcome.slowest_shutdown = self._fleet.slowest_shutdown
             self.outcome.seconds = time.monotonic() - started_at
             self._verify(messages)
         return self.outcome
 
     def _start_servers(self, stack: ExitStack) -> None:
-        self._folder = Path(stack.enter_context(TemporaryDirectory(prefix="proof-")))
-        stack.callback(self._kill_consumers)
+        folder = Path(stack.enter_context(TemporaryDirectory(prefix="proof-")))
         self._kafka = stack.enter_context(Broker())
-        self._kafka.create_topic(self._name, self._partitions)
         self._servers = stack.enter_context(ReplicaSet()) if self._nodes > 1 else None
         if self._servers:
-            proxies = [self._servers.proxy_of(each) for each in self._servers.members]
+            self._proxies = [self._servers.proxy_of(each) for each in self._servers.members]
             self._uri = self._servers.uri
         else:
-            proxies = [stack.enter_context(Proxy(stack.enter_context(Mongod()).port))]
-            self._uri = proxies[0].uri()
-        for proxy in proxies:
-            proxy.follow(self._choose_network_fault)
+            self._proxies = [stack.enter_context(Proxy(stack.enter_context(Mongod()).port))]
+            self._uri = self._proxies[0].uri()
         self._client = stack.enter_context(MongoClient[dict[str, Any]](self._uri, appName="judge"))
-        for name in ("counters", "effects"):
-            self._client[self._name].create_collection(name)
+        settings = {"bootstrap.servers": self._kafka.address, "log_level": 0, **_KAFKA}
+        self._workload = Numbering(self._mode, settings, self._uri, self._client, folder)
+        self._name = self._workload.name
+        self._fleet = Fleet(folder, self._workload.command)
+        self._kafka.create_topic(self._name, self._partitions)
+        for proxy in self._proxies:
+            proxy.follow(self._choose_network_fault)
 
     def _produce(self, messages: int, seconds: float) -> None:
         parts = 20 * max(1, int(seconds))
@@ -178,54 +163,23 @@ class ChaosRun:
 
     # Consumers
 
-    def _start_consumer(self) -> None:
-        log = self._folder / f"{time.monotonic()}.log"
-        assignment = log.with_suffix(".assignment")
-        assignment.write_text("[]")
-        kafka = {"bootstrap.servers": self._kafka.address, "log_level": 0, **_KAFKA}
-        job = Job(self._mode, self._name, self._uri, kafka, str(assignment))
-        with log.open("wb") as output:
-            command = [sys.executable, "-m", "tests.kafka.worker", json.dumps(asdict(job))]
-            self._consumers[subprocess.Popen(command, stdout=output, stderr=output)] = log
-
-    def _stop_consumer(self, consumer: subprocess.Popen[bytes]) -> None:
-        """Stop a consumer as a deployment does: SIGTERM, then SIGKILL after a grace period."""
-        started_at = time.monotonic()
-        consumer.terminate()
-        try:
-            consumer.wait(30)
-        except subprocess.TimeoutExpired:
-            consumer.kill()
-        self.outcome.slowest_shutdown = max(
-            self.outcome.slowest_shutdown, time.monotonic() - started_at
-        )
-        log = self._consumers.pop(consumer)
-        # A consumer dies of SIGTERM if it has not installed its signal handler yet.
-        if consumer.wait() not in (0, -signal.SIGTERM):
-            self.outcome.errors.append(log.read_text().strip().rpartition("\n")[2])
-
     def _wait_for_stable_group(self) -> None:
         """Wait until no rebalance is running or pending.
 
         The Tansu broker never replaces a group leader that leaves during a rebalance. The group
         state alone is not enough: it stays "stable" while a new consumer starts, and until a dead
-        one's session expires. With a broker named in KAFKA, faults occur during rebalances too.
+        one's session expires. On Apache Kafka, faults occur during rebalances too.
         """
-        if os.environ.get("KAFKA"):
+        if not uses_embedded_broker():
             return
-        admin = AdminClient({"bootstrap.servers": self._kafka.address})
+        admin = self._kafka.admin
         deadline = time.monotonic() + 2 * _STALL_TIMEOUT
         stable = 0
         while stable < 5:
-            self._replace_exited_consumers()
+            self._fleet.replace_exited()
             state = admin.describe_consumer_groups([self._name])[self._name].result().state
-            assignments = [
-                json.loads(log.with_suffix(".assignment").read_text())
-                for log in self._consumers.values()
-            ]
-            is_complete = sorted(itertools.chain(*assignments)) == list(range(self._partitions))
-            is_balanced = max(map(len, assignments)) - min(map(len, assignments)) <= 1
-            if state is ConsumerGroupState.STABLE and is_complete and is_balanced:
+            assignments = [self._workload.assignment(name) for name in self._fleet.members]
+            if state is ConsumerGroupState.STABLE and is_balanced(assignments, self._partitions):
                 stable += 1
             else:
                 stable = 0
@@ -234,42 +188,30 @@ class ChaosRun:
             )
             time.sleep(0.1)
 
-    def _replace_exited_consumers(self) -> None:
-        for consumer in [each for each in self._consumers if each.poll() is not None]:
-            self._stop_consumer(consumer)
-            self._start_consumer()
-
-    def _kill_consumers(self) -> None:
-        for consumer in self._consumers:
-            consumer.kill()
-
     def _inject_fault(self) -> None:
         """Inject the next fault."""
-        self._replace_exited_consumers()
+        self._fleet.replace_exited()
         fault = next(self._faults, None) or self._random.choice(_FAULTS)
         if fault != "stepdown":
             self._wait_for_stable_group()
-        victim = self._random.choice(list(self._consumers))
+        victim = self._random.choice(list(self._fleet.members))
         match fault:
             case "killed":
-                del self._consumers[victim]
-                victim.kill()
-                victim.wait()
-                self._start_consumer()
+                self._fleet.kill(victim)
+                self._fleet.start()
             case "restarted":
-                self._stop_consumer(victim)
-                self._start_consumer()
-            case "joined" if len(self._consumers) == self._consumer_count:
-                self._start_consumer()
+                self._fleet.stop(victim)
+                self._fleet.start()
+            case "joined" if len(self._fleet.members) == self._consumer_count:
+                self._fleet.start()
             case "joined":
                 fault = "left"
-                self._stop_consumer(victim)
+                self._fleet.stop(victim)
             case "stepdown":
                 self._step_down()
             case _:
-                victim.send_signal(signal.SIGSTOP)
-                time.sleep(1.0 if fault == "suspended" else _POLL_INTERVAL + 1)
-                victim.send_signal(signal.SIGCONT)
+                with self._fleet.members[victim].pause():
+                    time.sleep(1.0 if fault == "suspended" else _POLL_INTERVAL + 1)
         self.outcome.faults[fault] += 1
         time.sleep(self._random.uniform(0.5, 2.5))
 
@@ -295,18 +237,15 @@ class ChaosRun:
         time.sleep(1)  # let late duplicates arrive
 
     def _verify(self, messages: int) -> None:
-        found = Counter[tuple[int, int]]()
-        for effect in self._client[self._name].effects.find():
-            found[effect["partition"], effect["offset"]] += 1
-            self.outcome.out_of_order += effect["offset"] != effect["number"]
-        self.outcome.duplicates = found.total() - len(found)
-        self.outcome.missing = messages - len(found)
-        offsets = self._client[self._name].saferetry_progress
-        for document in offsets.find({"_id.partition": {"$exists": True}}):
-            partition = document["_id"]["partition"]
+        for proxy in self._proxies:
+            proxy.follow(lambda _name, _frame: None)
+        produced = Counter(number % self._partitions for number in range(messages))
+        self.outcome.damage = self._workload.verify(produced)
+        database = self._client[self._name]
+        for document in database.saferetry_progress.find({"_id.partition": {"$exists": True}}):
             next_offset = document.get("next", 0)
-            applied = sum(number == partition and offset < next_offset for number, offset in found)
-            self.outcome.lost += next_offset - applied
+            below = {"partition": document["_id"]["partition"], "offset": {"$lt": next_offset}}
+            self.outcome.lost += next_offset - len(database.effects.distinct("offset", below))
 
 
 def main() -> int:

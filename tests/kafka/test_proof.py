@@ -7,6 +7,7 @@ import pytest
 from tests.kafka.proof import ChaosRun
 
 
+@pytest.mark.kafka
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("mode", ["alone", "together", "batch"])
 def test_writes_are_applied_once_and_in_order_under_faults(
@@ -18,4 +19,4 @@ def test_writes_are_applied_once_and_in_order_under_faults(
 
 def test_plain_pymongo_duplicates_writes_under_faults() -> None:
     outcome = ChaosRun("plain", consumers=2, partitions=3).run(300, 5)
-    assert outcome.duplicates, str(outcome)
+    assert outcome.damage.doubled, str(outcome)

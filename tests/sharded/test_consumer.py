@@ -2,6 +2,8 @@
 
 import threading
 
+import pytest
+
 from tests.kafka.shop import FAST_JOIN_SETTINGS
 from tests.support import eventually
 from tests.support.broker import Broker
@@ -9,6 +11,7 @@ from tests.support.service import sync_only
 
 
 @sync_only
+@pytest.mark.kafka
 async def test_messages_may_write_to_a_new_collection_and_another_shard(service, shard):
     shard("stock")
     service.plain_db.stock.insert_one({"k": 200, "sold": 0})
@@ -18,7 +21,7 @@ async def test_messages_may_write_to_a_new_collection_and_another_shard(service,
         service.db.orders.insert_one({"order": message.offset()})
         service.db.stock.update_one({"k": 200}, {"$inc": {"sold": 1}})
 
-    with Broker() as broker:
+    with Broker(dedicated=True) as broker:
         broker.create_topic("orders", 1)
         broker.create_topic("orders.dead", 1)
         broker.produce_many("orders", [b"order"] * 4, partition=0)

@@ -20,7 +20,7 @@ from typing import Any, Self
 
 from confluent_kafka import KafkaError, KafkaException, Message, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec
-from confluent_kafka.cimpl import NewTopic
+from confluent_kafka.cimpl import NewPartitions, NewTopic
 
 from saferetry._demo.process import LabError, Process, free_port
 from tests.support import eventually
@@ -157,9 +157,16 @@ class Broker:
             # The controller confirms a topic before the brokers know it.
             eventually(lambda: self._has_leaders(name, partitions), _TIMEOUT)
 
+    def add_partitions(self, topic: str, total: int) -> None:
+        """Grow a topic to `total` partitions and wait until they can be used."""
+        self.admin.create_partitions([NewPartitions(topic, total)])[topic].result(_TIMEOUT)
+        eventually(lambda: self._has_leaders(topic, total), _TIMEOUT)
+
     def _has_leaders(self, topic: str, partitions: int) -> bool:
-        if len(self._producer.list_topics(topic, _TIMEOUT).topics[topic].partitions) < partitions:
-            return False
+        # Listing the topic also refreshes each client's cached metadata.
+        for client in (self.admin, self._producer):
+            if len(client.list_topics(topic, _TIMEOUT).topics[topic].partitions) < partitions:
+                return False
         request = {TopicPartition(topic, each): OffsetSpec.latest() for each in range(partitions)}
         try:
             for answer in self.admin.list_offsets(request, request_timeout=5).values():

@@ -33,8 +33,15 @@ def java_command(main_class: str, *arguments: str) -> list[str]:
     Raises:
         LabError: Java or Maven is missing, or the download failed.
     """
-    java = _find_program("java", "Java 17 or later")
-    return [java, *_JVM_OPTIONS, "-cp", str(_libraries() / "*"), main_class, *arguments]
+    archive = class_archive()
+    sharing = [f"-XX:SharedArchiveFile={archive}"] if archive.exists() else []
+    return [_java(), *_JVM_OPTIONS, *sharing, "-cp", f"{_libraries()}/*", main_class, *arguments]
+
+
+def class_archive() -> Path:
+    """Return where this JVM's archive of Kafka's classes belongs. It halves the cost of a start."""
+    jvm_build = Path(_java()).stat().st_mtime_ns
+    return _libraries() / f"classes-{jvm_build}.jsa"
 
 
 def run_tool(command: list[str], purpose: str) -> None:
@@ -42,6 +49,10 @@ def run_tool(command: list[str], purpose: str) -> None:
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     if result.returncode:
         raise LabError(f"could not {purpose}:\n{result.stdout}{result.stderr}")
+
+
+def _java() -> str:
+    return _find_program("java", "Java 17 or later")
 
 
 def _libraries() -> Path:
@@ -70,16 +81,3 @@ def _find_program(name: str, product: str) -> str:
             "install it, or run `make test`, which uses an embedded broker"
         )
     return path
-
-
-def main() -> None:
-    """Download Kafka if necessary, or exit with the reason why it cannot run."""
-    try:
-        command = java_command("kafka.tools.StorageTool", "random-uuid")
-        run_tool(command, "run Apache Kafka, which needs Java 17 or later")
-    except LabError as exc:
-        sys.exit(str(exc))
-
-
-if __name__ == "__main__":
-    main()

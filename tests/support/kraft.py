@@ -69,7 +69,10 @@ class KraftNode:
             "".join(f"{name}={value}\n" for name, value in {**properties, **own}.items())
         )
         options = (f"--cluster-id={_CLUSTER_ID}", f"--config={file}")
-        run_tool(java_command("kafka.tools.StorageTool", "format", *options), "format Kafka's log")
+        run_tool(
+            java_command("kafka.tools.StorageTool", "format", *options),
+            "format Kafka's log, which needs Java 17 or later",
+        )
         self.process = Process(java_command("kafka.Kafka", str(file)), folder / "log")
 
     def start(self) -> None:

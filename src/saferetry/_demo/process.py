@@ -99,6 +99,11 @@ class Process:
             f"{self._name} is not accepting connections after {timeout:g} s:\n{self.log_tail()}"
         )
 
+    @property
+    def exit_status(self) -> int | None:
+        """The exit code, or the negated signal that ended the process. None until it has exited."""
+        return None if self._popen is None else self._popen.poll()
+
     def check_running(self) -> None:
         """Raise a `LabError` with the log tail if the process has exited."""
         if self._popen is None or self._popen.poll() is not None:

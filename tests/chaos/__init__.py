@@ -1,0 +1,1 @@
+"""Services under process, broker and database faults, on three Apache Kafka brokers."""

@@ -1,0 +1,90 @@
+"""Apache Kafka with a listener that requires TLS, a SCRAM login and ACLs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+import trustme
+from confluent_kafka.admin import (
+    AclBinding,
+    AclBindingFilter,
+    ScramCredentialInfo,
+    ScramMechanism,
+    UserScramCredentialUpsertion,
+)
+from cryptography.hazmat.primitives import serialization
+
+from saferetry._demo.process import free_port
+from tests.support import eventually, random_name
+from tests.support.broker import Broker
+from tests.support.kraft import KraftCluster
+
+_TIMEOUT = 60.0  # seconds
+
+# An operation, a resource type and a resource name, such as ("READ", "TOPIC", "orders").
+Permission = tuple[str, str, str]
+
+
+class SecureBroker(Broker):
+    """A broker on which users may do only what ACLs allow. `address` remains unrestricted.
+
+    Args:
+        folder: Where the broker's key is written.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._authority = trustme.CA()
+        self._secure_address = f"127.0.0.1:{free_port()}"
+        keystore = folder / "keystore.pem"
+        keystore.write_bytes(_keystore(self._authority.issue_cert("127.0.0.1")))
+        properties = {
+            "listeners": f"SASL_SSL://{self._secure_address}",
+            "listener.security.protocol.map": (
+                "PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SASL_SSL:SASL_SSL"
+            ),
+            "ssl.keystore.type": "PEM",
+            "ssl.keystore.location": keystore,
+            "sasl.enabled.mechanisms": "SCRAM-SHA-512",
+            "listener.name.sasl_ssl.scram-sha-512.sasl.jaas.config": (
+                "org.apache.kafka.common.security.scram.ScramLoginModule required;"
+            ),
+            "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+            "super.users": "User:ANONYMOUS",
+        }
+        super().__init__(KraftCluster(1, properties))
+
+    def create_user(self, permissions: Iterable[Permission]) -> dict[str, Any]:
+        """Create a user with these permissions only, and return its librdkafka settings."""
+        user = random_name("user")
+        password = random_name("password")
+        scram = ScramCredentialInfo(ScramMechanism.SCRAM_SHA_512, 4096)
+        credential = UserScramCredentialUpsertion(user, scram, password.encode())
+        self.admin.alter_user_scram_credentials([credential])[user].result(_TIMEOUT)
+        acls = [
+            AclBinding(kind, name, "LITERAL", f"User:{user}", "*", operation, "ALLOW")
+            for operation, kind, name in permissions
+        ]
+        for created in self.admin.create_acls(acls).values():
+            created.result(_TIMEOUT)
+        # The broker applies changes in order, so once it lists the ACLs it also knows the user.
+        of_user = AclBindingFilter("ANY", None, "ANY", f"User:{user}", None, "ANY", "ANY")
+        eventually(lambda: len(self.admin.describe_acls(of_user).result()) == len(acls), _TIMEOUT)
+        return {
+            "bootstrap.servers": self._secure_address,
+            "security.protocol": "SASL_SSL",
+            "ssl.ca.pem": self._authority.cert_pem.bytes().decode(),
+            "sasl.mechanism": "SCRAM-SHA-512",
+            "sasl.username": user,
+            "sasl.password": password,
+        }
+
+
+def _keystore(certificate: trustme.LeafCert) -> bytes:
+    """Return the key and the certificate as PEM. Java reads keys only in PKCS #8."""
+    key = serialization.load_pem_private_key(certificate.private_key_pem.bytes(), None)
+    pem = key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    return pem + certificate.cert_chain_pems[0].bytes()
