@@ -131,7 +131,8 @@ class Handler:
         except TypeError as exc:
             raise TypeError(f"{self.origin}: {exc}") from None
         for name, value in bound.arguments.items():
-            if isinstance(value, Iterator | AsyncIterator | io.IOBase):
+            is_stream = isinstance(value, Iterator | AsyncIterator | io.IOBase)
+            if is_stream and not holds_messages(value):  # a test's `MagicMock` looks like both
                 raise ConfigurationError(
                     f"{self.origin}: {name} is a {type(value).__name__}, which can be read only "
                     "once, and the handler may run again: pass a list or bytes"
