@@ -53,6 +53,7 @@ from pymongo import write_concern as write_concern
 from saferetry import errors, events
 from saferetry._idempotency.model import Failure
 from saferetry._kafka.typed_message import Message
+from saferetry._status import Status
 from saferetry.app import App
 from saferetry.client import AsyncMongoClient, MongoClient
 from saferetry.settings import Settings
@@ -82,6 +83,7 @@ __all__ = [
     "ReplaceOne",
     "ReturnDocument",
     "Settings",
+    "Status",
     "UpdateMany",
     "UpdateOne",
     "WriteConcern",

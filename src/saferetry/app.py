@@ -27,6 +27,7 @@ from saferetry._kafka.decoding import Decoder
 from saferetry._kafka.stubs import identify_stub
 from saferetry._kafka.topic import Topic
 from saferetry._retry.client_state import state_of
+from saferetry._status import Probe, Probes, Status
 from saferetry._validation import extra, is_positive_int, require
 from saferetry.client import AsyncMongoClient, MongoClient
 from saferetry.errors import ConfigurationError
@@ -77,6 +78,7 @@ class App:
         self._handlers: dict[str, Handler] = {}
         self._topics: list[Topic] = []
         self._runners: list[Runner] = []
+        self._probes = Probes(name)
         self._store: RecordStore | None = None
         # Where handler names must be unique: in this app, until it has a database.
         self._name_scope = uuid.uuid4().hex
@@ -256,6 +258,30 @@ class App:
             ConfigurationError: the app or the configuration is invalid.
             SafeRetryError: the consumer cannot continue. The message gives the offset and remedy.
         """
+        with self._probes.watch("the consumer") as probe:
+            self._consume(kafka, workers, probe)
+
+    def stop(self) -> None:
+        """Ask every `run` of this app to return. Thread-safe."""
+        for runner in tuple(self._runners):
+            runner.stop()
+
+    def status(self) -> Status:
+        """Return the app's liveness and readiness, for probes. Thread-safe, and without any I/O."""
+        return self._probes.status(needs_run=bool(self._topics))
+
+    def health(self) -> list[dict[str, Any]]:
+        """Report on the Kafka partitions that are assigned to this process. Thread-safe.
+
+        Returns:
+            One dict for each partition, with `partition` ("orders/3"), `lag` (messages behind the
+            last known end of the log), `at_work` (seconds that the current batch has been in
+            flight, or None), `rests` (whether it is paused after an error) and `moved` (seconds
+            since its offset was last stored or confirmed).
+        """
+        return [partition for runner in tuple(self._runners) for partition in runner.health()]
+
+    def _consume(self, kafka: str | Mapping[str, Any], workers: int, probe: Probe) -> None:
         with extra("kafka"):
             from saferetry._kafka.runner import Runner  # noqa: PLC0415 - optional dependency
         require(
@@ -278,32 +304,13 @@ class App:
         runner = Runner(self.name, store.client, store, self._topics, kafka, workers)
         self._runners.append(runner)
         try:
-            with lag.reporting(self.name, runner.health):
-                runner.run()
+            with lag.reporting(self.name, runner.health_with_known_lag):
+                runner.run(probe)
         except BaseException as exc:
             events.emit("stopped", app=self.name, handler=None, seconds=0.0, exc=exc)
             raise
         finally:
             self._runners.remove(runner)
-
-    def stop(self) -> None:
-        """Ask every `run` of this app to return. Thread-safe."""
-        for runner in tuple(self._runners):
-            runner.stop()
-
-    def health(self) -> list[dict[str, Any]]:
-        """Report on the Kafka partitions that are assigned to this process. Thread-safe.
-
-        Returns:
-            One dict for each partition, with `partition` ("orders/3"), `lag` (messages behind the
-            last known end of the log), `at_work` (seconds that the current batch has been in
-            flight, or None), `rests` (whether it is paused after an error) and `moved` (seconds
-            since its offset was last stored or confirmed).
-
-        Example:
-            is_alive = all((partition["at_work"] or 0) < 60 for partition in app.health())
-        """
-        return [partition for runner in tuple(self._runners) for partition in runner.health()]
 
     def _register(self, handler: Handler) -> Callable[..., Any]:
         """Add a handler, and return the wrapper that routes its calls to `_call`."""

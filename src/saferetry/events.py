@@ -15,7 +15,16 @@ from pymongo.errors import OperationFailure
 __all__ = ["Callback", "Event", "Kind", "listen"]
 
 Kind = Literal[
-    "resent", "gave_up", "refused", "again", "skipped", "done", "failed", "paused", "stopped"
+    "resent",
+    "gave_up",
+    "refused",
+    "again",
+    "skipped",
+    "done",
+    "failed",
+    "paused",
+    "unready",
+    "stopped",
 ]
 
 # All other kinds are warnings.
@@ -35,8 +44,8 @@ class Event:
     Attributes:
         kind: for an operation, "resent" (retried after PyMongo gave up), "gave_up" or "refused"
             (an unsafe application retry). For a handler, "again" (another attempt), "skipped"
-            (completed earlier), "done" or "failed". For Kafka, "paused" (a partition backs off) or
-            "stopped" (the consumer ended with an error).
+            (completed earlier), "done" or "failed". For Kafka, "paused" (a partition backs off),
+            "unready" (see `App.status`) or "stopped" (the consumer ended with an error).
         app: the app's name, or None outside a handler.
         handler: the handler's name, or outside a handler the operation's, such as "insert".
         seconds: the time since the operation or the handler's call began.

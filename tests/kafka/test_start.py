@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from saferetry._kafka.cluster import ClusterInfo
+from saferetry._kafka.cluster import ClusterInfo, TopicInfo
 from saferetry.errors import SafeRetryError
 from tests.conftest import RawClient
 from tests.kafka.shop import Shop
@@ -37,16 +37,14 @@ class MockBroker:
 @pytest.fixture
 def mock_shop(open_shop: Callable[..., Shop], monkeypatch: pytest.MonkeyPatch) -> Shop:
     """A shop on a broker that stores offset metadata."""
-    for module in ("consumer", "assignment"):
-        monkeypatch.setattr(
-            f"saferetry._kafka.{module}.describe_cluster",
-            lambda _settings, topics: ClusterInfo("mock", dict.fromkeys(topics, "first")),
-        )
     monkeypatch.setattr(
         "tests.kafka.shop.FAST_JOIN_SETTINGS",
         {"session.timeout.ms": 6_000, "heartbeat.interval.ms": 500, "log_level": 0},
     )
     shop = open_shop(MockBroker())
+    # The mock has no controller to describe its topics.
+    cluster = ClusterInfo("mock", {shop.name: TopicInfo("first", 4, frozenset(range(4)))})
+    monkeypatch.setattr("saferetry._kafka.cluster.Cluster.describe", lambda *_, **__: cluster)
     shop.produce(range(10))
     return shop
 

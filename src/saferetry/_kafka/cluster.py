@@ -1,57 +1,201 @@
-"""Looking up the IDs of a Kafka cluster and its topics."""
+"""Looking up a Kafka cluster's IDs, its partitions and the ends of their logs."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from concurrent.futures import Future, wait
 from dataclasses import dataclass
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
-from confluent_kafka import KafkaError, KafkaException, TopicCollection
+from confluent_kafka import (
+    OFFSET_BEGINNING,
+    OFFSET_END,
+    Consumer,
+    KafkaError,
+    KafkaException,
+    TopicCollection,
+    TopicPartition,
+)
 from confluent_kafka.admin import AdminClient
 
-from saferetry._kafka.retries import is_broker_unavailable
+from saferetry._kafka.config import with_callback, without_consumer_callbacks
+from saferetry._kafka.retries import is_broker_unavailable, is_transient_kafka_error
 from saferetry.errors import ConfigurationError, SafeRetryError
 
+if TYPE_CHECKING:
+    from confluent_kafka.admin._topic import TopicDescription
+
 REQUEST_TIMEOUT = 10.0  # seconds to wait for a broker's response
+
+_CALLBACK_INTERVAL = 0.1  # seconds
+
+
+@dataclass(frozen=True, slots=True)
+class TopicInfo:
+    """A topic's ID, its number of partitions, and those of them that have a leader."""
+
+    topic_id: str
+    partition_count: int
+    available: frozenset[int]
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterInfo:
-    """A cluster's ID and its topics' IDs by name. An ID is empty if the broker reports none."""
+    """A cluster's ID, which is empty if the broker reports none, and its topics by name."""
 
     cluster_id: str
-    topic_ids: Mapping[str, str]
+    topics: Mapping[str, TopicInfo]
+
+    @property
+    def topic_ids(self) -> dict[str, str]:
+        """The topics' IDs by name."""
+        return {name: topic.topic_id for name, topic in self.topics.items()}
+
+    def has_leader(self, partition: TopicPartition) -> bool:
+        """Return whether a broker serves the partition."""
+        topic = self.topics.get(partition.topic)
+        return topic is not None and partition.partition in topic.available
+
+
+class Cluster:
+    """A connection for describing the same topics repeatedly. Not thread-safe."""
+
+    def __init__(self, settings: Mapping[str, object], topics: Iterable[str]) -> None:
+        self._settings = settings
+        self._topics = list(topics)
+        self._admin: AdminClient | None = None
+        self._connection_errors: dict[int, str] = {}
+        self._cluster_id = ""
+        self._topic_ids: dict[str, str] = {}
+
+    def describe(
+        self, timeout: float = REQUEST_TIMEOUT, *, missing_ok: bool = False
+    ) -> ClusterInfo:
+        """Ask a broker about the cluster and the topics.
+
+        Args:
+            timeout: Seconds to wait for the answer.
+            missing_ok: Leave out a topic that does not exist, instead of raising.
+
+        Raises:
+            ConfigurationError: A setting is invalid, or a topic is missing or not readable.
+            SafeRetryError: Kafka is unreachable.
+        """
+        if self._admin is None:
+            self._admin = self._connect()
+        try:
+            topics = self._describe_topics(self._admin, timeout, missing_ok=missing_ok)
+            topic_ids = {name: topic.topic_id for name, topic in topics.items()}
+            if topics and topic_ids != self._topic_ids:
+                metadata = self._admin.list_topics(next(iter(topics)), timeout=timeout)
+                self._cluster_id = str(metadata.cluster_id or "")
+                self._topic_ids = topic_ids
+        except KafkaException as exc:
+            # This client would keep asking the same broker, although others may be up.
+            self._admin = None
+            raise SafeRetryError(f"cannot reach Kafka at {self._details(exc)}") from exc
+        self._connection_errors.clear()
+        return ClusterInfo(self._cluster_id, topics)
+
+    def _connect(self) -> AdminClient:
+        # The callback must not refer to `self`: the cycle would keep the connection open.
+        errors = self._connection_errors
+
+        def on_error(error: KafkaError) -> None:
+            if error.code() != KafkaError._ALL_BROKERS_DOWN:
+                errors[error.code()] = error.str()
+
+        settings = with_callback(without_consumer_callbacks(self._settings), "error_cb", on_error)
+        # librdkafka's log would only repeat the errors raised here.
+        settings["log_level"] = 0
+        settings["allow.auto.create.topics"] = False
+        try:
+            # AdminClient accepts callbacks too, although its annotation names only scalars.
+            return AdminClient(cast("dict[str, str | int | float | bool]", settings))
+        except KafkaException as exc:
+            raise ConfigurationError(f"invalid Kafka settings: {exc.args[0].str()}") from exc
+
+    def _describe_topics(
+        self, admin: AdminClient, timeout: float, *, missing_ok: bool
+    ) -> dict[str, TopicInfo]:
+        topics = {}
+        futures = admin.describe_topics(TopicCollection(self._topics), request_timeout=timeout)
+        for name, future in futures.items():
+            try:
+                topics[name] = _topic_info(_wait_for(admin, future))
+            except KafkaException as exc:
+                is_missing = exc.args[0].code() == KafkaError.UNKNOWN_TOPIC_OR_PART
+                if is_missing and missing_ok:
+                    continue
+                if is_broker_unavailable(exc) and not is_missing:
+                    raise
+                raise ConfigurationError(
+                    f"cannot read topic {name!r} at {self._details(exc)}: "
+                    "create it, or grant this user read access"
+                ) from exc
+        return topics
+
+    def _details(self, exc: KafkaException) -> str:
+        """Describe a failure. After a rejected login, the request itself has only timed out."""
+        error = exc.args[0]
+        reasons = [*self._connection_errors.values(), f"{error.name()}, {error.str()}"]
+        return f"{self._settings.get('bootstrap.servers')} ({'; '.join(reasons)})"
 
 
 def describe_cluster(settings: Mapping[str, object], topics: list[str]) -> ClusterInfo:
-    """Ask the broker for the IDs of the cluster and of the given topics.
+    """Connect, and call `Cluster.describe` once."""
+    return Cluster(settings, topics).describe()
+
+
+def log_ranges(consumer: Consumer, partitions: list[TopicPartition]) -> dict[TopicPartition, range]:
+    """Return the offsets that each log retains, with two requests to each leader.
+
+    A partition that got no answer is left out.
 
     Raises:
-        ConfigurationError: A setting is invalid, or a topic is missing or not readable.
-        SafeRetryError: Kafka is unreachable.
+        KafkaException: The lookup has failed as a whole, or permanently.
     """
-    # librdkafka's log would only repeat the errors raised here.
-    admin_settings = {**settings, "log_level": 0}
-    try:
-        # AdminClient accepts callbacks too, although its annotation names only scalars.
-        admin = AdminClient(cast("dict[str, str | int | float | bool]", admin_settings))
-    except KafkaException as exc:
-        raise ConfigurationError(f"invalid Kafka settings: {exc.args[0].str()}") from exc
+    if not partitions:
+        return {}
 
-    topic_ids = {}
-    futures = admin.describe_topics(TopicCollection(topics), request_timeout=REQUEST_TIMEOUT)
-    for name, future in futures.items():
-        try:
-            topic_ids[name] = str(future.result().topic_id or "")
-        except KafkaException as exc:
-            error = exc.args[0]
-            details = f"{settings.get('bootstrap.servers')} ({error.name()}, {error.str()})"
-            if is_broker_unavailable(exc) and error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
-                raise SafeRetryError(f"cannot reach Kafka at {details}") from exc
-            raise ConfigurationError(
-                f"cannot read topic {name!r} at {details}: "
-                "create it, or grant this user read access"
-            ) from exc
+    def look_up(end: int) -> dict[TopicPartition, int]:
+        # As timestamps, the logical offsets stand for the two ends of the log.
+        query = [TopicPartition(each.topic, each.partition, end) for each in partitions]
+        answers = answered(consumer.offsets_for_times(query, timeout=REQUEST_TIMEOUT))
+        # As a key, a TopicPartition is compared without its offset.
+        return {answer: answer.offset for answer in answers if answer.offset >= 0}
 
-    cluster_id = str(admin.list_topics(timeout=REQUEST_TIMEOUT).cluster_id or "")
-    return ClusterInfo(cluster_id, topic_ids)
+    starts = look_up(OFFSET_BEGINNING)
+    ends = look_up(OFFSET_END)
+    return {each: range(starts[each], ends[each]) for each in starts if each in ends}
+
+
+def answered(results: list[TopicPartition]) -> list[TopicPartition]:
+    """Return the results that have no error. The others are unknown, whatever their offset says.
+
+    Raises:
+        KafkaException: An error is permanent.
+    """
+    for result in results:
+        if result.error is not None and not is_transient_kafka_error(result.error):
+            raise KafkaException(result.error)
+    return [result for result in results if result.error is None]
+
+
+def _wait_for(admin: AdminClient, future: Future[TopicDescription]) -> TopicDescription:
+    """Serve the client's callbacks, such as an OAuth token refresh, until a request has ended."""
+    while True:
+        is_done = wait([future], _CALLBACK_INTERVAL).done
+        admin.poll(0)
+        if is_done:
+            return future.result()
+
+
+def _topic_info(description: TopicDescription) -> TopicInfo:
+    available = frozenset(
+        partition.id
+        for partition in description.partitions
+        if partition.leader is not None and partition.leader.id >= 0
+    )
+    topic_id = cast("object | None", description.topic_id)
+    return TopicInfo(str(topic_id or ""), len(description.partitions), available)

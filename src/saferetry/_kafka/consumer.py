@@ -9,22 +9,28 @@ import contextlib
 import logging
 import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 from pymongo.errors import PyMongoError
 
 from saferetry._driver.types import AnyClient, AnyCollection
-from saferetry._kafka.assignment import load_offsets, resolve_start_offset, tagged_offset
+from saferetry._kafka.assignment import StartResolver
 from saferetry._kafka.blocking import StepRunner
-from saferetry._kafka.cluster import REQUEST_TIMEOUT, describe_cluster
-from saferetry._kafka.config import KafkaConfig
+from saferetry._kafka.buffer import BufferPool
+from saferetry._kafka.cluster import Cluster, describe_cluster, log_ranges
+from saferetry._kafka.commits import Committer
+from saferetry._kafka.config import KafkaConfig, with_callback
 from saferetry._kafka.dead_letters import DeadLetterProducer
+from saferetry._kafka.fetcher import Fetcher, Rejection, assign_paused
+from saferetry._kafka.membership import Membership
 from saferetry._kafka.messages import offset_of, topic_partition_of
-from saferetry._kafka.offsets import OffsetMovedError
+from saferetry._kafka.offsets import OffsetMovedError, OffsetStore
 from saferetry._kafka.partition import Partition
-from saferetry._kafka.retries import is_transient_kafka_error, retry_until
+from saferetry._kafka.retries import is_retryable, is_transient_kafka_error
 from saferetry._kafka.topic import Topic
+from saferetry._kafka.topic_watch import TopicReplacedError, TopicWatch
+from saferetry._status import Probe
 from saferetry.errors import ConfigurationError, SafeRetryError
 
 # All durations are in seconds.
@@ -32,13 +38,14 @@ _POLL_TIMEOUT = 0.05
 _COMMIT_INTERVAL = 1.0
 _REVOKE_TIMEOUT = 5.0  # for the batches in flight to finish
 _CLOSE_TIMEOUT = 5.0
+_LAST_COMMIT_TIMEOUT = 3.0
+_LOOKUP_BACKOFF = 0.5
+_LAG_INTERVAL = 5.0  # between lookups of the end of a log that is not being fetched
+_ELECTION_GRACE = 15.0  # for which a missing leader or primary is routine
+_MIN_HANG_TIMEOUT = 300.0  # longer than a lookup takes to fail during an outage
 _SUSPENSION_THRESHOLD = 1.0  # a longer gap between polls means that the process was suspended
 
 _MAX_POLL_MESSAGES = 500
-
-# The buffer utilization at which fetching is paused and resumed.
-_PAUSE_ABOVE = 1.0
-_RESUME_AT = 0.5
 
 _log = logging.getLogger("saferetry")
 
@@ -55,6 +62,7 @@ class GroupConsumer:
         collection: The offsets collection.
         run_steps: Runs MongoDB operations.
         stopping: Ends polling and retries when it is set.
+        probe: Is told whether the consumer can work.
 
     Attributes:
         messages_arrived: Set whenever a message is buffered, to wake idle workers.
@@ -72,6 +80,7 @@ class GroupConsumer:
         collection: AnyCollection,
         run_steps: StepRunner,
         stopping: threading.Event,
+        probe: Probe,
     ) -> None:
         self.messages_arrived = threading.Event()
         self._config = config
@@ -80,19 +89,27 @@ class GroupConsumer:
         self._collection = collection
         self._run_steps = run_steps
         self._stopping = stopping
-        self._partitions: dict[TopicPartition, Partition] = {}
+        self._probe = probe
+        self._pool = BufferPool()
+        # An assigned partition waits until its start is known, and then gets a fetcher.
+        self._waiting: set[TopicPartition] = set()
+        self._fetchers: dict[TopicPartition, Fetcher] = {}
+        self._lookups_due = 0.0
+        self._lag_due = 0.0
 
-        dead_letter_topics = [
-            topic.dead_letters for topic in self._topics.values() if topic.dead_letters
-        ]
         # Report bad settings and missing topics before any message is consumed.
-        describe_cluster(config.settings, list({*self._topics, *dead_letter_topics}))
-        self._consumer = Consumer(config.for_consumer())
+        self._watch = TopicWatch(Cluster(config.settings, self._topics), probe)
+        dead_letter_topics = {
+            topic.dead_letters for topic in self._topics.values() if topic.dead_letters
+        }
+        if dead_letter_topics:
+            describe_cluster(config.settings, list(dead_letter_topics))
         self._dead_letters = DeadLetterProducer(config) if dead_letter_topics else None
+        self._connect()
 
     def partitions(self) -> tuple[Partition, ...]:
-        """Return a snapshot of the assigned partitions. Thread-safe."""
-        return tuple(self._partitions.values())
+        """Return a snapshot of the partitions that have started. Thread-safe."""
+        return tuple(fetcher.partition for fetcher in self._fetchers.copy().values())
 
     def subscribe(self) -> None:
         """Join the consumer group. Partitions are assigned later, during polling."""
@@ -110,50 +127,199 @@ class GroupConsumer:
         Raises:
             SafeRetryError: A handler hangs, or Kafka reports a permanent error.
         """
+        while not self._stopping.is_set():
+            try:
+                self._poll()
+            except TopicReplacedError as exc:
+                _log.warning("%s has a new topic ID: it was recreated, or Kafka was upgraded", exc)
+                # The old client remembers the old topic's partitions and leader epochs.
+                self._release(list(self._fetchers))
+                self.close()
+                self._connect()
+                self.subscribe()
+            except KafkaException as exc:
+                raise self._permanent_error(exc.args[0]) from exc
+
+    def close(self) -> None:
+        """Release all partitions, commit their offsets and leave the group."""
+        consumer = self._consumer
+        committer = self._committer
+        stores = self._release([*self._waiting, *self._fetchers])
+
+        def leave() -> None:
+            # After a fatal error, librdkafka refuses every request.
+            with contextlib.suppress(KafkaException), contextlib.closing(consumer):
+                consumer.pause(consumer.assignment())
+                committer.flush(consumer, stores, _LAST_COMMIT_TIMEOUT)
+
+        # In a separate thread, because an unresponsive broker would block it for minutes.
+        closing = threading.Thread(target=leave, daemon=True)
+        closing.start()
+        closing.join(_CLOSE_TIMEOUT)
+
+    def _connect(self) -> None:
+        self._committer = Committer()
+        self._membership = Membership(self._config, self._probe)
+        settings = {**self._config.for_consumer(), **self._membership.settings}
+        settings = with_callback(settings, "on_commit", self._committer.on_commit)
+        try:
+            self._consumer = Consumer(settings)
+        except KafkaException as exc:
+            raise ConfigurationError(f"invalid Kafka settings: {exc.args[0].str()}") from exc
+        self._waiting.clear()
+        self._resolver = StartResolver(
+            self._consumer, self._config, self._collection, self._run_steps
+        )
+
+    # Polling
+
+    def _poll(self) -> None:
         awake_since = time.monotonic()
-        polled_at = awake_since
+        supervised_at = awake_since
         committed_at = awake_since
         while not self._stopping.is_set():
             self._fetch()
             now = time.monotonic()
-            if now - polled_at > _SUSPENSION_THRESHOLD:
+            if now - supervised_at < _POLL_TIMEOUT or self._stopping.is_set():
+                continue
+            if now - supervised_at > _SUSPENSION_THRESHOLD:
                 awake_since = now
-            polled_at = now
-
-            for topic_partition, partition in self._partitions.items():
+            for partition in self.partitions():
                 self._check_not_stuck(partition, seconds_awake=now - awake_since)
-                if partition.rewind_to is not None:
-                    self._seek(topic_partition, partition.rewind_to)
-                    partition.finish_rewind()
-                else:
-                    self._apply_backpressure(topic_partition, partition)
 
+            self._watch.check_if_idle()
+            self._look_up_positions()
+            self._start_fetching()
             if now - committed_at > _COMMIT_INTERVAL:
                 committed_at = now
-                self._commit_offsets(self._partitions)
-
-    def close(self) -> None:
-        """Release all partitions and leave the group."""
-        self._on_revoke(self._consumer, list(self._partitions))
-        # In a separate thread, because an unresponsive broker would block it for minutes.
-        closing = threading.Thread(target=self._consumer.close, daemon=True)
-        closing.start()
-        closing.join(_CLOSE_TIMEOUT)
-
-    # Polling
+                self._commit_offsets()
+                self._refresh_watermarks()
+            self._report_status()
+            supervised_at = now
 
     def _fetch(self) -> None:
         """Wait briefly for a message, then buffer it together with any others that are ready."""
         first = self._consumer.poll(_POLL_TIMEOUT)
         if first is None:
             return
-        for message in [first, *self._consumer.consume(_MAX_POLL_MESSAGES, 0)]:
+        # A partition that is reassigned during `consume` has no fetcher yet, so that messages from
+        # its former assignment are ignored.
+        messages = [first, *self._consumer.consume(_MAX_POLL_MESSAGES, 0)]
+        confirmed_topics = self._watch.confirmed().topics
+        for message in messages:
             error = message.error()
-            if error is not None:
+            if error is not None and error.code() != KafkaError._PARTITION_EOF:
                 self._handle_error(message, error)
-            elif (partition := self._partitions.get(topic_partition_of(message))) is not None:
-                partition.buffer.append(message)
-                self.messages_arrived.set()
+                continue
+            fetcher = self._fetchers.get(topic_partition_of(message))
+            if fetcher is None or not fetcher.is_fetching:
+                continue
+            if message.topic() not in confirmed_topics:
+                fetcher.suspend()
+            elif error is None:
+                fetcher.on_message(message)
+            else:
+                fetcher.on_end_of_log(offset_of(message))
+        self.messages_arrived.set()
+
+    def _start_fetching(self) -> None:
+        """Start the partitions that are new, have been rewound or have room again."""
+        self._pool.measure([partition.buffer for partition in self.partitions()])
+        for fetcher in self._fetchers.values():
+            if fetcher.partition.rewind_to is not None:
+                fetcher.rewind()
+        if startable := [fetcher for fetcher in self._fetchers.values() if fetcher.can_start]:
+            confirmed_topics = self._watch.confirmed().topics
+            for fetcher in startable:
+                if fetcher.topic_partition.topic in confirmed_topics:
+                    fetcher.start()
+
+    def _commit_offsets(self) -> None:
+        # A commit that crosses a rebalance has an old generation, which costs the membership.
+        if self._committer.is_idle and self._membership.is_settled:
+            stores = [partition.store for partition in self.partitions()]
+            self._committer.commit(self._consumer, stores)
+
+    def _handle_error(self, message: Message, error: KafkaError) -> None:
+        if error.code() == KafkaError._AUTO_OFFSET_RESET:
+            topic_partition = topic_partition_of(message)
+            fetcher = self._fetchers.get(topic_partition)
+            if fetcher is not None:
+                fetcher.reject(Rejection.parse(message.offset(), error.str()))
+            if fetcher is not None or topic_partition in self._waiting:
+                # librdkafka refuses to seek after this error, so reassign the partition.
+                self._consumer.incremental_unassign([topic_partition])
+                assign_paused(self._consumer, [topic_partition])
+        elif not is_transient_kafka_error(error):
+            raise self._permanent_error(error, message.topic()) from KafkaException(error)
+
+    def _permanent_error(self, error: KafkaError, topic: str | None = None) -> SafeRetryError:
+        if error.code() == KafkaError.INCONSISTENT_GROUP_PROTOCOL:
+            return ConfigurationError(
+                f"other consumers in the group {self._config.app!r} use a different "
+                "partition.assignment.strategy: change theirs to cooperative-sticky, or stop them "
+                "first"
+            )
+        subject = repr(topic) if topic else f"the group {self._config.app!r}"
+        return SafeRetryError(
+            f"Kafka reported a permanent error for {subject}: {error.name()} ({error.str()})"
+        )
+
+    # Positions
+
+    def _look_up_positions(self) -> None:
+        """Make one attempt for each partition whose position is unknown, between two polls."""
+        rejected = [key for key, fetcher in self._fetchers.items() if fetcher.rejection]
+        if not rejected and not self._waiting:
+            self._probe.resolve("positions")
+            return
+        if time.monotonic() < self._lookups_due:
+            return
+
+        reason = "its leader or the group's coordinator is not available"
+        try:
+            self._open_waiting()
+            self._recover(rejected)
+        except (KafkaException, PyMongoError, OffsetMovedError) as exc:
+            if not is_retryable(exc):
+                raise
+            reason = exc.args[0].str() if isinstance(exc, KafkaException) else type(exc).__name__
+        self._lookups_due = time.monotonic() + _LOOKUP_BACKOFF
+        if unknown := [*self._waiting, *rejected]:
+            problem = f"{unknown[0].topic}/{unknown[0].partition} has no position yet: {reason}"
+            self._probe.report("positions", problem, grace=_ELECTION_GRACE)
+
+    def _open_waiting(self) -> None:
+        cluster = self._watch.confirmed()
+        waiting = [each for each in self._waiting if each.topic in cluster.topics]
+        if not waiting:
+            return
+        for store in self._resolver.resolve(sorted(waiting), cluster):
+            partition = Partition(
+                self._topics[store.topic], store, self._client, self._run_steps, self._dead_letters
+            )
+            fetcher = Fetcher(self._consumer, partition, self._pool)
+            self._committer.forget(store)
+            self._waiting.remove(fetcher.topic_partition)
+            self._fetchers[fetcher.topic_partition] = fetcher
+
+    def _recover(self, rejected: list[TopicPartition]) -> None:
+        may_skip = self._config.offset_reset != "error"
+        for fetcher, log in self._logs_of(rejected):
+            rejection = fetcher.rejection
+            if rejection is not None and not fetcher.recover(rejection, log, may_skip=may_skip):
+                _log.warning("%s: the log was truncated", fetcher.partition.store)
+                self._release([fetcher.topic_partition])
+                self._waiting.add(fetcher.topic_partition)
+
+    def _logs_of(self, partitions: list[TopicPartition]) -> Iterator[tuple[Fetcher, range]]:
+        """Yield the retained offsets of those partitions for which Kafka knows them."""
+        if partitions:
+            available = list(filter(self._watch.confirmed().has_leader, partitions))
+            for topic_partition, log in log_ranges(self._consumer, available).items():
+                yield self._fetchers[topic_partition], log
+
+    # Supervision
 
     def _check_not_stuck(self, partition: Partition, seconds_awake: float) -> None:
         """Enforce `max.poll.interval.ms` on the batch in flight.
@@ -165,123 +331,72 @@ class GroupConsumer:
         if min(partition.seconds_in_flight or 0.0, seconds_awake) > limit:
             raise SafeRetryError(
                 f"{partition.topic.handler.name} has been processing {partition.store} offset "
-                f"{offset_of(partition.buffer.first)} for longer than max.poll.interval.ms "
+                f"{partition.position} for longer than max.poll.interval.ms "
                 f"({limit:g} s). The consumer has stopped so that the partition can be reassigned"
             )
 
-    def _apply_backpressure(self, topic_partition: TopicPartition, partition: Partition) -> None:
-        """Pause fetching when a partition's buffer is full, and resume when it has room again."""
-        utilization = partition.buffer.utilization
-        if partition.is_fetch_paused and utilization <= _RESUME_AT:
-            partition.is_fetch_paused = False
-            self._consumer.resume([topic_partition])
-        elif not partition.is_fetch_paused and utilization > _PAUSE_ABOVE:
-            partition.is_fetch_paused = True
-            self._consumer.pause([topic_partition])
-
-    def _seek(self, topic_partition: TopicPartition, offset: int) -> None:
-        """Continue fetching a partition from another offset."""
-        # librdkafka refuses to seek after an out-of-range offset, so reassign the partition.
-        self._consumer.incremental_unassign([topic_partition])
-        start = TopicPartition(topic_partition.topic, topic_partition.partition, offset)
-        self._start_fetching([start])
-        self._partitions[topic_partition].is_fetch_paused = False
-
-    def _start_fetching(self, starts: list[TopicPartition]) -> None:
-        self._consumer.incremental_assign(starts)
-        # A partition that was paused when it was unassigned would silently stay paused.
-        self._consumer.resume(starts)
-
-    def _commit_offsets(self, partitions: Mapping[TopicPartition, Partition]) -> None:
-        """Commit the offsets stored in MongoDB, never later ones, and refresh the watermarks."""
-        offsets = []
-        for topic_partition, partition in partitions.items():
+    def _refresh_watermarks(self) -> None:
+        """Update the ends of the logs, which librdkafka learns only from its fetches."""
+        suspended = []
+        for topic_partition, fetcher in self._fetchers.items():
             _, end = self._consumer.get_watermark_offsets(topic_partition, cached=True)
-            partition.high_watermark = end
-            offset = partition.store.next_offset
-            if offset is not None and offset != partition.committed_offset:
-                partition.committed_offset = offset
-                offsets.append(tagged_offset(partition.store, offset))
-        if offsets:
-            # The commit is asynchronous; closing the consumer sends any that are outstanding.
-            self._consumer.commit(offsets=offsets)
+            if end >= 0:
+                fetcher.partition.high_watermark = max(end, fetcher.partition.high_watermark or 0)
+            if not fetcher.is_fetching:
+                suspended.append(topic_partition)
+        if suspended and time.monotonic() > self._lag_due:
+            with contextlib.suppress(KafkaException):
+                for fetcher, log in self._logs_of(suspended):
+                    fetcher.partition.high_watermark = log.stop
+            self._lag_due = time.monotonic() + _LAG_INTERVAL
 
-    def _handle_error(self, message: Message, error: KafkaError) -> None:
-        if error.code() == KafkaError._AUTO_OFFSET_RESET:
-            self._handle_offset_out_of_range(topic_partition_of(message), offset_of(message))
-        elif error.code() == KafkaError.INCONSISTENT_GROUP_PROTOCOL:
-            raise ConfigurationError(
-                f"other consumers in the group {self._config.app!r} use a different "
-                "partition.assignment.strategy: stop them first"
-            )
-        elif not is_transient_kafka_error(error) and error.code() != KafkaError._PARTITION_EOF:
-            raise SafeRetryError(
-                f"Kafka reported a permanent error for {message.topic()!r}: {error.name()}"
-            ) from KafkaException(error)
+    def _report_status(self) -> None:
+        self._probe.heartbeat(max(self._config.max_poll_interval, _MIN_HANG_TIMEOUT))
+        self._membership.report(is_reachable=self._watch.is_reachable)
+        if self._membership.is_settled and not self._waiting:
+            self._probe.has_started = True
 
-    def _handle_offset_out_of_range(self, topic_partition: TopicPartition, offset: int) -> None:
-        """Continue at the earliest message, because the log no longer has the one at `offset`.
+        if (offline := self._watch.find_leaderless(self._fetchers)) is None:
+            self._probe.resolve("leader")
+        else:
+            problem = f"{offline.topic}/{offline.partition} has no leader"
+            self._probe.report("leader", problem, grace=_ELECTION_GRACE)
+        if self._client.topology_description.has_writable_server():
+            self._probe.resolve("primary")
+        else:
+            self._probe.report("primary", "MongoDB has no primary", grace=_ELECTION_GRACE)
 
-        Raises:
-            SafeRetryError: The offset lies beyond the end of the log.
-        """
-        earliest, end = self._consumer.get_watermark_offsets(
-            topic_partition, timeout=REQUEST_TIMEOUT
-        )
-        store = self._partitions[topic_partition].store
-        if offset > end:
-            raise SafeRetryError(
-                f"{store} ends at offset {end}, but messages up to {offset} have been processed: "
-                "this is a different cluster, or the log was truncated. Set the offset with "
-                f"`saferetry replay {store.app} {store.topic}`"
-            )
-        _log.warning(
-            "%s: %s messages were deleted before they were processed", store, earliest - offset
-        )
-        self._seek(topic_partition, earliest)
+    # Rebalancing. A client that has been replaced may still call back while it closes.
 
-    # Rebalancing
+    def _on_assign(self, consumer: Consumer, assigned: list[TopicPartition]) -> None:
+        # No lookups here: one that waits for the end of the rebalance would prevent that end.
+        assign_paused(consumer, assigned)
+        if consumer is self._consumer:
+            self._membership.on_assigned()
+            self._waiting.update(assigned)
+            self._lookups_due = 0.0
 
-    def _on_assign(self, _consumer: Consumer, assigned: list[TopicPartition]) -> None:
-        if assigned:
-            retrying = retry_until(self._stopping)
-            self._start_fetching(retrying(self._open_partitions, assigned))
-
-    def _open_partitions(self, assigned: list[TopicPartition]) -> list[TopicPartition]:
-        """Register newly assigned partitions and return the offsets to fetch them from."""
-        config = self._config
-        offsets = load_offsets(
-            self._consumer, assigned, config.settings, config.app, self._collection, self._run_steps
-        )
-        starts = []
-        for store, committed in offsets:
-            start = resolve_start_offset(
-                self._consumer, store, committed, self._run_steps, start_at_end=config.start_at_end
-            )
-            starts.append(TopicPartition(store.topic, store.partition, start))
-            # As a key, a TopicPartition is compared without its offset.
-            self._partitions[committed] = Partition(
-                self._topics[store.topic], store, self._client, self._run_steps, self._dead_letters
-            )
-        return starts
-
-    def _on_revoke(self, _consumer: Consumer, revoked: list[TopicPartition]) -> None:
+    def _on_revoke(self, consumer: Consumer, revoked: list[TopicPartition]) -> None:
         """Commit the offsets of processed messages, and leave the rest to the next owner."""
-        partitions = {
-            topic_partition: self._partitions.pop(topic_partition)
-            for topic_partition in revoked
-            if topic_partition in self._partitions
-        }
-        for partition in partitions.values():
+        if consumer is self._consumer:
+            stores = self._release(revoked)
+            # If the broker rejects the commit, the next owner makes up for it.
+            with contextlib.suppress(KafkaException):
+                self._committer.commit(consumer, stores)
+
+    def _release(self, released: list[TopicPartition]) -> list[OffsetStore]:
+        """Take partitions from the workers, and return their final offsets."""
+        self._waiting.difference_update(released)
+        partitions = [
+            self._fetchers.pop(each).partition for each in released if each in self._fetchers
+        ]
+        for partition in partitions:
             partition.revoke()
 
         deadline = time.monotonic() + _REVOKE_TIMEOUT
-        for partition in partitions.values():
+        for partition in partitions:
             # The lock is never released: no worker may process a revoked partition.
             if partition.lock.acquire(timeout=max(0.0, deadline - time.monotonic())):
                 with contextlib.suppress(OffsetMovedError, PyMongoError):
                     partition.flush_offset()
-
-        # The broker rejects commits from a member that has been evicted from the group.
-        with contextlib.suppress(KafkaException):
-            self._commit_offsets(partitions)
+        return [partition.store for partition in partitions]

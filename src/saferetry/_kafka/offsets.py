@@ -1,6 +1,9 @@
 """Consumer offsets, stored in the app's database in the collection `saferetry_progress`.
 
-    {_id: {app, topic, id: <topic ID>, partition}, next: <offset>, dead: <offset>, cluster: <ID>}
+    {_id: {app, topic, id: <topic ID>, partition}, next: <offset>, dead: <offset>, cluster: <ID>,
+     epoch: {next: <offset>, leader: <leader epoch>}, partitions: <count at the first start>}
+
+`epoch` repeats the offset that it belongs to, because version 0.2 advances `next` without it.
 
 The transaction that holds a message's writes also advances `next`, with a compare-and-set against
 the value that this consumer last read. Writes are therefore committed once and in offset order,
@@ -12,6 +15,10 @@ consumer group's in Kafka.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
+from pymongo import ReturnDocument, UpdateOne
 from pymongo.errors import DuplicateKeyError
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
@@ -20,10 +27,15 @@ from pymongo.write_concern import WriteConcern
 from saferetry._driver.types import AnyClient, AnyCollection, AnySession, in_session
 from saferetry._idempotency.model import AlreadyCompletedError, CompletionStore
 from saferetry._identity.call import CallIdentity
+from saferetry._kafka.epochs import EpochHistory, LogPosition
 from saferetry._steps import Steps
 from saferetry.errors import SafeRetryError
 
 COLLECTION = "saferetry_progress"
+# What a broker without topic IDs reports: nothing, or the zero UUID.
+UNKNOWN_TOPIC_IDS = frozenset({"", "AAAAAAAAAAAAAAAAAAAAAA"})
+
+Document = Mapping[str, Any]
 
 
 class OffsetMovedError(AlreadyCompletedError):
@@ -47,11 +59,14 @@ class OffsetStore(CompletionStore):
     """The stored offset of one partition. For messages, it takes the place of idempotency records.
 
     Attributes:
-        topic_id: Changes when a topic is deleted and recreated. Empty if the broker reports none.
+        topic_id: Changes when a topic is deleted and recreated.
         next_offset: The first unprocessed offset, as last read or written. None if MongoDB has no
             offset for the partition.
         pending_dead_letter: The offset of a failed message below `next_offset` that may not have
             reached the dead-letter topic yet.
+        loaded_position: The offset and its leader epoch, as last read.
+        epochs: Provides the leader epoch to store with a new offset.
+        partition_count: The size of the topic, which is stored with a partition's first offset.
     """
 
     def __init__(
@@ -69,6 +84,9 @@ class OffsetStore(CompletionStore):
         self.partition = partition
         self.next_offset: int | None = None
         self.pending_dead_letter: int | None = None
+        self.loaded_position = LogPosition(0)
+        self.epochs = EpochHistory()
+        self.partition_count = 0
         self._collection = collection
         self._cluster_id = cluster_id
         self._id = {"app": app, "topic": topic, "id": topic_id, "partition": partition}
@@ -77,9 +95,29 @@ class OffsetStore(CompletionStore):
         return f"{self.topic}/{self.partition}"
 
     def load(self) -> Steps[None]:
-        """Read `next_offset` and `pending_dead_letter` from MongoDB."""
-        document = (yield lambda: self._collection.find_one({"_id": self._id})) or {}
-        self.next_offset = document.get("next")
+        """Read the offset from MongoDB.
+
+        Raises:
+            SafeRetryError: It has disappeared.
+        """
+        document = yield lambda: self._collection.find_one({"_id": self._id})
+        self.read(document or {})
+
+    def read(self, document: Document) -> None:
+        """Take the offset from the partition's document.
+
+        Raises:
+            SafeRetryError: It has disappeared. `next_offset` is kept, so that no later write
+                recreates the document and hides the loss.
+        """
+        if "next" not in document:
+            if self.next_offset is not None:
+                raise self.missing_offset_error(self.next_offset)
+            return
+        self.next_offset = document["next"]
+        epoch = document.get("epoch", {})
+        leader = epoch["leader"] if epoch.get("next") == self.next_offset else None
+        self.loaded_position = LogPosition(document["next"], leader)
         pending = document.get("dead")
         if pending is not None and pending >= self.next_offset:
             # The offset was rewound, so the failed message will be processed again.
@@ -134,7 +172,9 @@ class OffsetStore(CompletionStore):
         is_new = self.next_offset is None
         expected = {"$exists": False} if is_new else self.next_offset
         query = {"_id": self._id, "next": expected}
-        fields = {"next": offset, "cluster": self._cluster_id}
+        fields: dict[str, object] = {"next": offset, "cluster": self._cluster_id}
+        if (epoch := self.epochs.epoch_at(offset)) is not None:
+            fields["epoch"] = {"next": offset, "leader": epoch}
         if pending_dead_letter is None:
             update = {"$set": fields, "$unset": {"dead": ""}}
         else:
@@ -155,18 +195,38 @@ class OffsetStore(CompletionStore):
 
     def overwrite(self, offset: int) -> Steps[None]:
         """Store an offset unconditionally, at an operator's request."""
-        update = {"$set": {"next": offset, "cluster": self._cluster_id}}
+        update = {
+            "$set": {"next": offset, "cluster": self._cluster_id},
+            "$unset": {"epoch": ""},
+            "$setOnInsert": {"partitions": self.partition_count},
+        }
         yield lambda: self._collection.update_one({"_id": self._id}, update, upsert=True)
 
-    def find_other_cluster(self) -> Steps[str | None]:
-        """Return the ID of another cluster on which this app has consumed a topic of this name."""
-        query = {
-            "_id.app": self.app,
-            "_id.topic": self.topic,
-            "cluster": {"$exists": True, "$ne": self._cluster_id},
-        }
-        document = yield lambda: self._collection.find_one(query)
-        return None if document is None else str(document["cluster"])
+    def creation(self, offset: int) -> UpdateOne:
+        """Return the write that stores the partition's first offset, unless it has one."""
+        fields = {"next": offset, "cluster": self._cluster_id, "partitions": self.partition_count}
+        return UpdateOne({"_id": self._id}, {"$setOnInsert": fields}, upsert=True)
+
+    def adopt(self, unknown_id: str) -> Steps[None]:
+        """Take over the offset that was stored before a broker upgrade gave the topic an ID.
+
+        Renaming the old field fences any consumer that still uses it. Each step can be repeated.
+        """
+        former = yield lambda: self._collection.find_one_and_update(
+            {"_id": {**self._id, "id": unknown_id}},
+            {"$rename": {"next": "final"}},
+            return_document=ReturnDocument.AFTER,
+        )
+        if former is not None:
+            fields = {name: value for name, value in former.items() if name not in ("_id", "final")}
+            update = {"$setOnInsert": {**fields, "next": former["final"]}}
+            yield lambda: self._collection.update_one({"_id": self._id}, update, upsert=True)
+        yield from self.load()
+
+    def replay_command(self, start: str) -> str:
+        """Return the command that sets this offset, for error messages."""
+        options = f"--partition {self.partition} --from {start}"
+        return f"`saferetry replay {self.app} {self.topic} {options}`"
 
     def missing_offset_error(self, processed_up_to: int) -> SafeRetryError:
         """Return the error for a partition that has been consumed but has no stored offset."""

@@ -48,9 +48,7 @@ class Partition:
         lock: Must be held to call `process` or `flush_offset`.
         rewind_to: An offset that the polling thread is asked to seek back to. Nothing is processed
             while it is set.
-        is_fetch_paused: Whether the polling thread has stopped fetching because the buffer is full.
-        high_watermark: The end of the log, as last reported by the broker.
-        committed_offset: The offset that was last committed to Kafka.
+        high_watermark: The end of the log, as last reported by the broker; None until then.
     """
 
     def __init__(
@@ -66,9 +64,7 @@ class Partition:
         self.buffer = MessageBuffer()
         self.lock = threading.Lock()
         self.rewind_to: int | None = None
-        self.is_fetch_paused = False
-        self.high_watermark = 0
-        self.committed_offset: int | None = None
+        self.high_watermark: int | None = None
 
         self._client = client
         self._run_steps = run_steps
@@ -91,7 +87,22 @@ class Partition:
         now = time.monotonic()
         if self._is_revoked or self.rewind_to is not None or self._pause.is_active:
             return False
-        return bool(self.buffer) or now - self._synced_at > _IDLE_CHECK_INTERVAL
+        return (
+            bool(self.buffer)
+            or self.buffer.complete_below > (self.store.next_offset or 0)
+            or now - self._synced_at > _IDLE_CHECK_INTERVAL
+        )
+
+    @property
+    def position(self) -> int:
+        """The first unprocessed offset. Thread-safe."""
+        return self._position
+
+    @property
+    def lag(self) -> int | None:
+        """How far the stored offset is behind the end of the log, if that is known. Thread-safe."""
+        end = self.high_watermark
+        return None if end is None else max(0, end - (self.store.next_offset or 0))
 
     @property
     def seconds_in_flight(self) -> float | None:
@@ -104,7 +115,7 @@ class Partition:
         now = time.monotonic()
         return {
             "partition": str(self.store),
-            "lag": max(0, self.high_watermark - (self.store.next_offset or 0)),
+            "lag": self.lag or 0,
             "at_work": self.seconds_in_flight,
             "rests": self._pause.is_active,
             "moved": now - self._synced_at,
@@ -158,28 +169,36 @@ class Partition:
     # Batches
 
     def _process_buffer(self) -> None:
-        self._discard_processed()
-        if not self.buffer:
+        # Read before the buffer, which by then holds every message below it.
+        complete_below = self.buffer.complete_below
+        if not self._discard_processed():
             self._run_steps(self.store.check_unchanged())
-            self._synced_at = time.monotonic()
+            self._position = max(self._position, complete_below)
+            self.flush_offset()
             return
         self._process_batch()
         self._discard_processed()
         if not self.buffer or time.monotonic() - self._synced_at > _FLUSH_INTERVAL:
             self.flush_offset()
 
-    def _discard_processed(self) -> None:
-        """Remove processed messages from the buffer, first settling a pending dead letter."""
+    def _discard_processed(self) -> bool:
+        """Remove processed messages from the buffer, first settling a pending dead letter.
+
+        Returns:
+            Whether an unprocessed message is at the front. The buffer's length cannot tell, since
+            the polling thread may append a processed one at any time.
+        """
         while self.buffer:
             message = self.buffer.first
             offset = offset_of(message)
             if offset >= self._position:
                 self._failures.report_lost_letter()
-                break
+                return True
             if offset == self.store.pending_dead_letter:
                 self._failures.settle_pending(message)
             self.buffer.remove_first()
             self._pause.reset()
+        return False
 
     def _process_batch(self) -> None:
         """Run the next batch. A message is blamed for an error only if it was alone in it."""
@@ -255,9 +274,7 @@ class Partition:
         """
         previous = self._position
         self._run_steps(self.store.load())
-        if self.store.next_offset is None:
-            raise self.store.missing_offset_error(previous)
-        self._position = self.store.next_offset
+        self._position = self.store.loaded_position.offset
         if self._position < previous:
             _log.warning(
                 "%s: the stored offset went back from %s to %s, after a restored backup or a "

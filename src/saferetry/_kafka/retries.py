@@ -1,4 +1,4 @@
-"""Retries of the consumer's own requests, at startup and during a rebalance."""
+"""Retries of the consumer's own requests."""
 
 from __future__ import annotations
 

@@ -18,6 +18,7 @@ from saferetry._kafka.retries import is_retryable, retry_until
 from saferetry._kafka.streak import FailureStreak
 from saferetry._kafka.topic import Topic
 from saferetry._retry.client_state import state_of
+from saferetry._status import Probe
 
 _IDLE_WAIT = 0.05  # seconds after which an idle worker checks the partitions again
 
@@ -57,8 +58,11 @@ class Runner:
         self._consumer: GroupConsumer | None = None
         self._error: BaseException | None = None
 
-    def run(self) -> None:
+    def run(self, probe: Probe) -> None:
         """Consume until `stop` is called, SIGTERM or SIGINT arrives, or any thread fails.
+
+        Args:
+            probe: Is told whether the consumer can work.
 
         Raises:
             SafeRetryError: The consumer cannot continue; the error says where, and what to do.
@@ -71,12 +75,13 @@ class Runner:
                 self._collection,
                 self._run_steps,
                 self._stopping,
+                probe,
             )
             self._consumer = consumer
-            self._prepare_storage()
-            consumer.subscribe()
-            self._start_workers(consumer)
             try:
+                self._prepare_storage()
+                consumer.subscribe()
+                self._start_workers(consumer)
                 consumer.poll_until_stopped()
             except BaseException as exc:  # noqa: BLE001 - raised after the shutdown
                 is_interrupted_retry = self._stopping.is_set() and is_retryable(exc)
@@ -96,6 +101,11 @@ class Runner:
         if self._consumer is None:
             return []
         return [partition.health() for partition in self._consumer.partitions()]
+
+    def health_with_known_lag(self) -> list[dict[str, object]]:
+        """Like `health`, without the partitions for which a gauge would show a false 0."""
+        partitions = () if self._consumer is None else self._consumer.partitions()
+        return [partition.health() for partition in partitions if partition.lag is not None]
 
     @contextlib.contextmanager
     def _stop_on_signals(self) -> Iterator[None]:

@@ -9,9 +9,10 @@ from dataclasses import dataclass
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 
 from saferetry._driver.types import AnyClient
-from saferetry._kafka.assignment import load_offsets, tagged_offset
-from saferetry._kafka.cluster import REQUEST_TIMEOUT
+from saferetry._kafka.assignment import tagged_offset
+from saferetry._kafka.cluster import REQUEST_TIMEOUT, describe_cluster
 from saferetry._kafka.offsets import OffsetStore, offsets_collection
+from saferetry._kafka.topic_offsets import TopicOffsets
 from saferetry._steps import run
 from saferetry._validation import require
 from saferetry.errors import SafeRetryError
@@ -85,7 +86,15 @@ def positions(
         partitions = [TopicPartition(topic, number) for number in sorted(metadata.partitions)]
         require(partitions, f"there is no topic {topic!r} at {kafka.get('bootstrap.servers')}")
         collection = offsets_collection(client, database)
-        for store, committed in load_offsets(consumer, partitions, kafka, app, collection, run):
+        offsets = TopicOffsets(collection, app, topic, describe_cluster(kafka, [topic]))
+        run(offsets.load())
+        for committed in consumer.committed(partitions, timeout=REQUEST_TIMEOUT):
+            if committed.error is not None:
+                raise SafeRetryError(
+                    f"Kafka gave no offset for {topic}/{committed.partition} "
+                    f"({committed.error.str()}): try again"
+                )
+            store = run(offsets.open(committed.partition))
             earliest, end = consumer.get_watermark_offsets(committed, timeout=REQUEST_TIMEOUT)
             committed_offset = committed.offset if committed.offset >= 0 else None
             yield Position(store, earliest, end, committed_offset)
