@@ -24,7 +24,7 @@ from saferetry._idempotency.wrapper import DecoratedFunction
 from saferetry._identity.keys import Key, batch_key
 from saferetry._kafka import lag
 from saferetry._kafka.decoding import Decoder
-from saferetry._kafka.stubs import identify_stub
+from saferetry._kafka.stubs import is_stub
 from saferetry._kafka.topic import Topic
 from saferetry._retry.client_state import state_of
 from saferetry._status import Probe, Probes, Status
@@ -332,10 +332,9 @@ class App:
         store = self._require_store()
         handler.naming.check_ownership(self.name, self._name_scope)
         bound = handler.bind(instance, args, kwargs)
-        identity = None
-        if state_of(store.client).memory_server and self._is_topic_handler(handler):
-            identity = identify_stub(self.name, handler.name, bound.arguments)
-        if identity is None:
+        if state_of(store.client).memory_server and self._got_stub(handler, bound.arguments):
+            identity = handler.identify(self.name, uuid.uuid4().hex, instance, {})
+        else:
             try:
                 key = handler.key_rule.key_of(bound.arguments, instance)
             except Exception as exc:
@@ -348,8 +347,8 @@ class App:
         invocation = Invocation(identity, handler, function, bound, instance)
         return backend_of(store.client).run(invocation.guard(run_once(invocation, store)))
 
-    def _is_topic_handler(self, handler: Handler) -> bool:
-        return any(topic.handler is handler for topic in self._topics)
+    def _got_stub(self, handler: Handler, arguments: Mapping[str, object]) -> bool:
+        return any(topic.handler is handler for topic in self._topics) and is_stub(arguments)
 
     def _require_store(self) -> RecordStore:
         if self._store is None:

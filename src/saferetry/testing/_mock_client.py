@@ -131,8 +131,8 @@ class MockClient(_Adapter):
 
     Each instance is a separate server. Pass it to an `App`, or set `app.client` if the handlers
     are decorated already. Handlers run one at a time, so there are no write conflicts. It has no
-    GridFS, and supports only mongomock's queries and updates. `retry_on` gives up
-    after one second. Of the arguments, only the default database in `host` and `tz_aware` count.
+    GridFS, and supports only mongomock's queries and updates. `retry_on` gives up after one
+    second. Of the arguments, only the default database in `host` and `tz_aware` count.
 
     Example:
         client = MockClient()
