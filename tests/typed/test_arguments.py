@@ -1,6 +1,7 @@
 """Models and other values that BSON lacks, as arguments and in keys."""
 
 import datetime as dt
+from collections.abc import Iterable
 from dataclasses import InitVar, dataclass, field, make_dataclass
 from decimal import Decimal
 from itertools import count
@@ -115,6 +116,12 @@ async def test_different_arguments_are_refused(handle):
         with pytest.raises(KeyReusedError):
             await done(handle(key, second))
             pytest.fail(key)
+
+
+async def test_model_with_a_field_that_cannot_be_compared_is_refused(handle):
+    lazy = create_model("Lazy", lines=(Iterable[int], ...))
+    with pytest.raises(ConfigurationError, match="cannot be compared"):
+        await done(handle("k", lazy(lines=[1])))
 
 
 @sync_only

@@ -58,6 +58,17 @@ class Cents(BaseModel):
     amount: Annotated[int, pydantic.AfterValidator(lambda euros: euros * 100)]
 
 
+class OwnInit(BaseModel):
+    number: int = Field(alias="Number")
+
+    def __init__(self, **fields):
+        super().__init__(**fields)
+
+
+class ImplicitOptional(BaseModel):
+    note: str = None
+
+
 class Embedded(BaseModel):
     numbers: pydantic.Json[list[int]]
 
@@ -92,6 +103,9 @@ DECLARED = [
     (Receipt | None, None),
     (Receipt | Refund, Refund(total=1)),
     (Awkward, AWKWARD),
+    (Annotated[Decimal, pydantic.PlainSerializer(float)], Decimal("1.50")),
+    (OwnInit, OwnInit(Number=1)),
+    (ImplicitOptional, ImplicitOptional()),
     (Embedded, Embedded(numbers="[1]")),
     (Page[Receipt], Page[Receipt](items=[Receipt(total=1)])),
     (pydantic.RootModel[set[int]], pydantic.RootModel[set[int]]({1})),
@@ -147,6 +161,12 @@ async def test_nested_calls_return_the_declared_type(service):
         return [(await done(inner(key))).y for _ in range(2)]
 
     assert await done(outer("k")) == [2, 2]
+
+
+@sync_only
+async def test_empty_sum_among_decimals_is_not_refused(service):
+    handle = deploy(service, list[Decimal], [Decimal(1), sum([])])
+    assert handle("k") == handle("k") == [1, 0]
 
 
 async def test_unset_fields_stay_unset(service):
@@ -209,6 +229,17 @@ async def test_on_failure_may_declare_a_type_of_its_own(service):
         raise ValueError
 
     assert await done(pay("k")) == await done(pay("k")) == Refund(total=1)
+
+
+@sync_only
+async def test_type_of_on_failure_is_not_applied_to_an_unannotated_result(service):
+    def pay(key):
+        return {"total": "1"}
+
+    def refund(failure) -> Refund: ...
+
+    service.app.once(key="key")(pay)("k")
+    assert service.app.once(key="key", on_failure=refund)(pay)("k") == {"total": "1"}
 
 
 @async_only

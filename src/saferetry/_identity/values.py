@@ -28,7 +28,7 @@ _NO_ROUNDING = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN, traps=[])
 _CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, deque, OrderedDict, str, int, Decimal)
 _ID_AS_TEXT = re.compile(r"[0-9a-f]{24}|[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}")
 # The text of these modules' values, such as addresses and URLs, says all about them.
-_TEXT_MODULES = ("fractions", "ipaddress", "pydantic.networks", "pydantic_core", "zoneinfo")
+_TEXT_MODULES = ("fractions", "ipaddress", "pydantic.networks", "zoneinfo")
 
 
 class Reduced(NamedTuple):
@@ -53,7 +53,7 @@ def reduce(value: Any, *, normal: bool) -> Reduced | None:
         return Reduced("timedelta", [value.days, value.seconds, value.microseconds])
     if isinstance(value, PurePath):
         return Reduced("path", value.as_posix())
-    if isinstance(value, dt.time | complex) or type(value).__module__.startswith(_TEXT_MODULES):
+    if isinstance(value, dt.time | complex) or type(value).__module__ in _TEXT_MODULES:
         return Reduced(type(value).__name__, str(value))
     if is_instance(value, "beanie", "Link"):
         return Reduced("link", value.ref)
@@ -121,7 +121,7 @@ def _is_default(value: object, field: Any) -> bool:
 def equals_default(value: object, default: object) -> bool:
     """Return whether a value equals a default, also in fields that `==` ignores."""
     try:
-        return value is default or (value == default and is_faithful(value, default, in_model=True))
+        return value is default or (value == default and is_faithful(value, default, lenient=True))
     except Exception:  # noqa: BLE001 - an array has no truth value
         return False
 

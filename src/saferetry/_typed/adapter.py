@@ -11,6 +11,13 @@ from saferetry._typed.equality import is_faithful
 from saferetry._typed.models import is_instance, pydantic_models_in
 from saferetry._validation import install_hint
 
+# What to try if a type does not accept its own field values.
+_DUMP_OPTIONS: tuple[dict[str, Any], ...] = (
+    {"by_alias": False},  # for types such as `Json`, whose input differs from their value
+    {"by_alias": True},  # for a model with its own `__init__`, which takes only aliases
+    {"by_alias": False, "exclude_none": True},  # for `note: str = None`
+)
+
 
 class MismatchError(Exception):
     """A value does not fit a type. The message is a clause that says why, without the value."""
@@ -46,24 +53,28 @@ class Adapter:
                 raise UnusableTypeError(_describe(exc)) from None
             self._adapter = TypeAdapter(list[Any])  # `typing.TypedDict` before Python 3.12
 
-    def dump(self, value: object) -> tuple[str, Any]:
+    def dump(self, value: object, *, lenient: bool) -> tuple[str, Any]:
         """Return a value as text, and the equal value that `load` makes of it.
+
+        Args:
+            value: what to store.
+            lenient: see `is_faithful`.
 
         Raises:
             MismatchError: the value would not come back as it is.
         """
-        with contextlib.suppress(Exception):
-            [data] = self._adapter.dump_python(
-                [value], round_trip=True, by_alias=False, warnings=False
-            )
-            return self._round_trip(value, data)
-        # A model's serializer may exclude, round or mask fields, so try their own values.
+        # The fields' own values come first, because a serializer may exclude, round or mask them.
         try:
-            return self._round_trip(value, value)
-        except MismatchError:
-            raise
+            return self._round_trip(value, value, by_alias=False, lenient=lenient)
         except Exception as exc:  # noqa: BLE001 - the user's `__eq__` may raise anything
-            raise MismatchError(_describe(exc)) from None
+            reason = str(exc) if isinstance(exc, MismatchError) else _describe(exc)
+        for options in _DUMP_OPTIONS:
+            with contextlib.suppress(Exception):
+                [data] = self._adapter.dump_python(
+                    [value], round_trip=True, warnings=False, **options
+                )
+                return self._round_trip(value, data, by_alias=options["by_alias"], lenient=lenient)
+        raise MismatchError(reason)
 
     def load(self, text: str) -> Any:
         """Return the value that `dump` was given.
@@ -75,7 +86,7 @@ class Adapter:
             stored = tagged_json.loads(text)
         except (ValueError, LookupError, TypeError, ArithmeticError):
             raise MismatchError("its stored form is unreadable") from None
-        value = self.validate(stored["data"], by_alias=False)
+        value = self.validate(stored["data"], by_alias=stored["by_alias"])
         if stored["unset"]:
             for path, model in pydantic_models_in(value):
                 model.model_fields_set.difference_update(stored["unset"].get(path, ()))
@@ -95,15 +106,19 @@ class Adapter:
             raise MismatchError(_describe(exc)) from None
         return value
 
-    def _round_trip(self, value: object, data: object) -> tuple[str, Any]:
+    def _round_trip(
+        self, value: object, data: object, *, by_alias: bool, lenient: bool
+    ) -> tuple[str, Any]:
         unset = {  # for `model_dump(exclude_unset=True)`
             path: sorted(names)
             for path, model in pydantic_models_in(value)
             if (names := type(model).model_fields.keys() - model.model_fields_set)
         }
-        text = tagged_json.dumps({"data": data, "unset": unset}, self._as_json)
+        text = tagged_json.dumps(
+            {"data": data, "by_alias": by_alias, "unset": unset}, self._as_json
+        )
         rebuilt = self.load(text)
-        if not is_faithful(value, rebuilt):
+        if not is_faithful(value, rebuilt, lenient=lenient):
             raise MismatchError(
                 "it would come back changed, as with an undeclared class or subclass, or a "
                 "validator that alters a valid value"

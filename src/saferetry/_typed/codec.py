@@ -87,13 +87,14 @@ class ValueCodec:
             if len(both) > _MAX_BYTES_OF_BOTH_FORMS:
                 raise MismatchError("with its type it would exceed the limit of 16 MiB")
         except MismatchError as exc:
-            self._warn_once(exc)
+            if type(plain) is not type(value) or plain != value:
+                self._warn_once(exc)
             return Encoded(plain, plain, {})
         return Encoded(rebuilt, plain, typed)
 
     def _encode_beyond_bson(self, value: object, kind: str, client: AnyClient) -> Encoded:
         try:
-            typed, rebuilt = self._type.dump(value)
+            typed, rebuilt = self._type.dump(value, lenient=True)
             plain = round_trip(_approximate(data_in(typed["json"]), client), client)
         except (MismatchError, *UNENCODABLE) as exc:
             reason = exc if isinstance(exc, MismatchError) else "BSON cannot encode its content"

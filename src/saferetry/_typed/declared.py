@@ -23,10 +23,14 @@ class DeclaredType:
         self._members: dict[str, list[Any]] = {}
         self._adapters: dict[str, Adapter | str] = {}  # or why there is none
         self._why_empty = "no type is declared"
+        self._is_open = True  # whether the first function leaves the type undeclared
         self.is_plain = True
         for function in functions:
             try:
-                self._add(hints.resolve(function, name))
+                annotation = hints.resolve(function, name)
+                self._add(annotation)
+                if function is functions[0]:
+                    self._is_open = annotation in (Any, object)
             except Exception as exc:  # noqa: BLE001 - an annotation can be any expression
                 self._why_empty = f"the annotation cannot be resolved at run time ({exc})"
 
@@ -36,8 +40,12 @@ class DeclaredType:
             if member not in (Any, object, type(None)):
                 self._members.setdefault(hints.name_of(member), []).append(member)
 
-    def dump(self, value: object) -> tuple[dict[str, Any], Any]:
+    def dump(self, value: object, *, lenient: bool = False) -> tuple[dict[str, Any], Any]:
         """Return a document for `load`, and the equal value that `load` makes of it.
+
+        Args:
+            value: what to store.
+            lenient: see `is_faithful`.
 
         Raises:
             MismatchError: no member gives the value back as it is.
@@ -45,7 +53,7 @@ class DeclaredType:
         errors = []
         for name in sorted(self._names(), key=lambda name: name != type(value).__name__):
             try:
-                text, rebuilt = self._adapter(name).dump(value)
+                text, rebuilt = self._adapter(name).dump(value, lenient=lenient)
             except MismatchError as exc:
                 errors.append(exc)
             else:
@@ -71,6 +79,8 @@ class DeclaredType:
         Raises:
             MismatchError: it fits none, or several.
         """
+        if self._is_open:
+            return data
         values = []
         errors = []
         for name in self._names():

@@ -16,30 +16,31 @@ from saferetry._typed.write_results import WRITE_RESULTS, arguments_of
 _PROMOTIONS = {(int, float), (Int64, int), (Int64, float)}
 
 
-def is_faithful(original: Any, copy: Any, *, in_model: bool = False) -> bool:
+def is_faithful(original: Any, copy: Any, *, lenient: bool = False) -> bool:
     """Return whether a copy has the types and values of the original.
 
     Args:
         original: any value.
         copy: what would take its place.
-        in_model: accept an equal value of another type, such as `Decimal(0)` for a default of 0.
+        lenient: accept an equal value of another type, such as `Decimal(0)` for 0. The fields of
+            a model are always compared this way.
     """
     has_same_type = _class_of(original) is _class_of(copy)
     if is_model(original):
-        return has_same_type and is_faithful(fields_of(original), fields_of(copy), in_model=True)
+        return has_same_type and is_faithful(fields_of(original), fields_of(copy), lenient=True)
     if isinstance(original, Mapping) and isinstance(copy, Mapping):
         return original.keys() == copy.keys() and all(
-            is_faithful(item, copy[key], in_model=in_model) for key, item in original.items()
+            is_faithful(item, copy[key], lenient=lenient) for key, item in original.items()
         )
-    if not (has_same_type or in_model or _is_promotion(original, copy)):
+    if not (has_same_type or lenient or _is_promotion(original, copy)):
         return False
     if isinstance(original, list | tuple | deque) and isinstance(copy, list | tuple | deque):
         return len(original) == len(copy) and all(
-            is_faithful(*pair, in_model=in_model) for pair in zip(original, copy, strict=True)
+            is_faithful(*pair, lenient=lenient) for pair in zip(original, copy, strict=True)
         )
     if isinstance(original, set | frozenset) and original == copy:
         copies = {item: item for item in copy}
-        return all(is_faithful(item, copies[item], in_model=in_model) for item in original)
+        return all(is_faithful(item, copies[item], lenient=lenient) for item in original)
     if has_same_type and isinstance(original, WRITE_RESULTS):
         return is_faithful(arguments_of(original), arguments_of(copy))
     if has_same_type and isinstance(original, float | Decimal) and str(original) == str(copy):

@@ -1,4 +1,4 @@
-"""JSON for what Pydantic dumps in Python mode. It is part of the stored format.
+"""JSON for the data that Pydantic validates. It is part of the stored format.
 
 Pydantic's own JSON masks secrets and lacks BSON's types; BSON drops time zones and microseconds.
 So a value that JSON lacks is written as `{"$tag": content}`, with a tag from a closed list.
