@@ -1,4 +1,4 @@
-"""Rolls back mongoengine and Beanie documents along with the transaction that saved them.
+"""Rolls back mongoengine, Beanie and ODMantic documents with the transaction that saved them.
 
 Such an object remembers its `id` and which of its changes are saved. If it kept that after a
 rollback, its next `save()` would omit an update or refer to a document that does not exist.
@@ -19,8 +19,12 @@ from typing import Any
 from saferetry._driver.binding import current_transaction
 from saferetry._serialization import SCALAR_TYPES
 
-# Classes by module and name, because neither library is a dependency.
-_DOCUMENT_CLASSES = (("mongoengine.base", "BaseDocument"), ("beanie", "Document"))
+# Classes by module and name, because these libraries are not dependencies.
+_DOCUMENT_CLASSES = (
+    ("mongoengine.base", "BaseDocument"),
+    ("beanie", "Document"),
+    ("odmantic", "Model"),
+)
 _PART_CLASSES = (("mongoengine.base.datastructures", "StrictDict"), ("pydantic.main", "BaseModel"))
 _CONTAINERS = (dict, list, set, tuple, deque)
 
