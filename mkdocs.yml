@@ -22,6 +22,7 @@ nav:
   - Guide:
       - retryable-writes.md
       - idempotent-handlers.md
+      - types.md
       - kafka.md
       - testing.md
       - operations.md

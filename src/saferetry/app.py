@@ -129,8 +129,9 @@ class App:
 
         Args:
             *function: must be empty; it catches a decorator without parentheses.
-            key: the idempotency key: a parameter's name, or a function of some or all parameters.
-                It may be a string, integer, UUID, ObjectId or bytes. If omitted, the first argument
+            key: the idempotency key: a parameter's name, a path such as "order.id", a tuple of
+                these, or a function of some or all parameters. Its value may be a string, integer,
+                UUID, ObjectId, bytes or a tuple of them. If omitted, the first argument
                 must be a Kafka message. Prefix a client-chosen key with the caller's identity, or
                 one user could get another's result. If a method's objects write to different
                 collections, the key must distinguish them; a key function can take `self`.
