@@ -24,6 +24,8 @@ nav:
       - idempotent-handlers.md
       - types.md
       - kafka.md
+      - typed-messages.md
+      - dead-letters.md
       - testing.md
       - operations.md
       - sharding.md

@@ -1,9 +1,8 @@
-"""The command line: `saferetry demo`, `saferetry doctor` and `saferetry replay`."""
+"""The command line: `saferetry demo`, `doctor`, `replay` and `dead-letters`."""
 
 from __future__ import annotations
 
 import json
-import re
 import sys
 from dataclasses import asdict
 from pathlib import Path
@@ -18,15 +17,17 @@ except ImportError as exc:
 
 from pymongo.errors import PyMongoError
 
+from saferetry._cli import dead_letters
 from saferetry._cli.doctor import Finding, examine
+from saferetry._cli.options import KAFKA_HELP, load_kafka_config
 from saferetry._demo.process import LabError
 from saferetry.client import MongoClient
 from saferetry.errors import SafeRetryError
 
-_KAFKA_HELP = "A broker's host:port, or a librdkafka configuration file of name=value lines."
 _TOPIC_WIDTH = 13
 
 app = typer.Typer(no_args_is_help=True, add_completion=False, pretty_exceptions_enable=False)
+app.add_typer(dead_letters.app, name="dead-letters")
 
 
 @app.callback()
@@ -63,7 +64,7 @@ def doctor(
         typer.Argument(envvar="MONGODB_URI", help="Your service's MongoDB URI, with its database."),
     ],
     *,
-    kafka: Annotated[str | None, typer.Option(help=_KAFKA_HELP)] = None,
+    kafka: Annotated[str | None, typer.Option(help=KAFKA_HELP)] = None,
     facts: Annotated[
         bool,
         typer.Option(
@@ -76,7 +77,7 @@ def doctor(
 
     Exits with status 1 if a change is required.
     """
-    kafka_config = _kafka_config(kafka) if kafka else None
+    kafka_config = load_kafka_config(kafka) if kafka else None
     findings = []
     for finding in examine(uri, kafka=kafka_config, with_probe=facts):
         findings.append(finding)
@@ -102,7 +103,7 @@ def replay(
     uri: Annotated[
         str, typer.Option(envvar="MONGODB_URI", help="The MongoDB URI, with the app's database.")
     ],
-    kafka: Annotated[str, typer.Option(help=_KAFKA_HELP)],
+    kafka: Annotated[str, typer.Option(help=KAFKA_HELP)],
     start: Annotated[
         str,
         typer.Option(
@@ -128,7 +129,7 @@ def replay(
 
     with MongoClient[dict[str, Any]](uri) as client:
         database = client.get_default_database().name
-        kafka_config = _kafka_config(kafka)
+        kafka_config = load_kafka_config(kafka)
         selected = [
             position
             for position in positions(client, database, name, topic, kafka_config)
@@ -153,17 +154,6 @@ def replay(
         if not yes:
             typer.confirm("Continue?", abort=True)
         set_offsets(targets, name, kafka_config)
-
-
-def _kafka_config(address_or_path: str) -> dict[str, str]:
-    """Build a librdkafka configuration from a broker address or a properties file."""
-    path = Path(address_or_path)
-    if path.is_file():
-        text = path.read_text(encoding="utf-8")
-    else:
-        text = f"bootstrap.servers={address_or_path}"
-    properties = dict(re.findall(r"^([\w.]+) *= *(.*?) *$", text, re.MULTILINE))
-    return {"log_level": "0", **properties}
 
 
 def main() -> None:

@@ -20,6 +20,13 @@ class StepRunner(Protocol):
         """Run the steps and return their result."""
 
 
+def start_event_loop() -> asyncio.AbstractEventLoop:
+    """Run a new loop in a background thread. It never stops, because a client stays bound to it."""
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name="saferetry-loop", daemon=True).start()
+    return loop
+
+
 def step_runner_for(client: AnyClient) -> StepRunner:
     """Return a function that runs steps wherever the client may be used.
 
@@ -29,11 +36,7 @@ def step_runner_for(client: AnyClient) -> StepRunner:
     if not is_async(client):
         return run
 
-    loop = event_loop_of(client)
-    if loop is None:
-        # This loop is never stopped, because the client stays bound to it after the run.
-        loop = asyncio.new_event_loop()
-        threading.Thread(target=loop.run_forever, name="saferetry-loop", daemon=True).start()
+    loop = event_loop_of(client) or start_event_loop()
     return step_runner_in(loop)
 
 

@@ -41,16 +41,17 @@ class RedriveRecord(CompletionStore):
     """Lets a message that the stored offset has passed take effect once.
 
     Attributes:
+        origin: The message's "topic/partition/offset".
         digest: Identifies the message. It covers the content, because a recreated topic reuses
             offsets, but not the timestamp, which can differ between copies of a letter.
     """
 
     def __init__(self, collection: AnyCollection, app: str, message: Message) -> None:
-        origin = origin_of(message)
-        content = [origin, message.key(), message.value(), headers_of(message)]
+        self.origin = origin_of(message)
+        content = [self.origin, message.key(), message.value(), headers_of(message)]
         self.digest = hashlib.sha256(bson.encode({"message": content})).digest()
         self._collection = collection
-        self._id = {"app": app, "origin": origin, "digest": self.digest.hex()}
+        self._id = {"app": app, "origin": self.origin, "digest": self.digest.hex()}
 
     def execute_once(self, executor: BatchExecutor, batch: MessageBatch) -> Outcome:
         """Run the message's batch. One that has taken effect already counts as committed."""

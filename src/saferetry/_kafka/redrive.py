@@ -1,0 +1,180 @@
+"""Finding an app's dead letters, and giving them to its handlers again.
+
+Nothing is published, so other consumer groups never see a message twice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from datetime import datetime
+from enum import StrEnum
+
+from confluent_kafka import Message
+
+from saferetry._idempotency.model import Committed
+from saferetry._idempotency.store import RecordStore
+from saferetry._kafka.blocking import step_runner_for
+from saferetry._kafka.config import KafkaConfig
+from saferetry._kafka.dead_letters import DeadLetter, parse_letter
+from saferetry._kafka.execution import BatchExecutor, is_at_fault
+from saferetry._kafka.failures import report_failure
+from saferetry._kafka.messages import offset_of, origin_of
+from saferetry._kafka.offsets import offsets_collection
+from saferetry._kafka.reader import read_topic
+from saferetry._kafka.redrive_record import RedriveRecord, redriven_collection
+from saferetry._kafka.topic import Topic
+from saferetry._steps import Steps
+from saferetry._validation import require
+from saferetry.errors import SafeRetryError
+
+
+class State(StrEnum):
+    """What has become of a dead letter's message."""
+
+    WAITING = "waiting"
+    REDRIVEN = "redriven"
+    # The stored offset has not passed it, as after a replay, so the consumer will deliver it.
+    AHEAD = "ahead"
+
+
+@dataclass(frozen=True, slots=True)
+class LetterFilter:
+    """Selects dead letters. An empty criterion matches all.
+
+    Attributes:
+        origins: Each is "topic", "topic/partition" or "topic/partition/offset".
+        errors: Names of exception types.
+        since: The earliest timestamp of the message.
+        until: The first timestamp that is too late.
+    """
+
+    origins: Collection[str] = ()
+    errors: Collection[str] = ()
+    since: datetime | None = None
+    until: datetime | None = None
+
+    def matches(self, letter: DeadLetter) -> bool:
+        """Return whether a letter meets all criteria."""
+        path = f"{origin_of(letter.message)}/"
+        seconds = letter.message.timestamp()[1] / 1000
+        return (
+            (not self.origins or any(path.startswith(f"{origin}/") for origin in self.origins))
+            and (not self.errors or letter.error in self.errors)
+            and (self.since is None or seconds >= self.since.timestamp())
+            and (self.until is None or seconds < self.until.timestamp())
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A failed message, however many letters it has, with its record and its state."""
+
+    letter: DeadLetter
+    record: RedriveRecord
+    state: State
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the message may be redriven."""
+        return self.state is State.WAITING
+
+
+class DeadLetterQueue:
+    """The dead letters of one app.
+
+    Args:
+        app: The app's name.
+        records: The app's idempotency records, for their client and database.
+        topics: The app's topics.
+        kafka: librdkafka settings.
+        source: The topic to read, instead of those that the handlers name.
+
+    Attributes:
+        foreign_count: How many messages the last `scan` left out because they are no letters, or
+            those of another app or of a topic without a handler.
+
+    Raises:
+        ConfigurationError: There is no dead-letter topic.
+    """
+
+    def __init__(
+        self,
+        app: str,
+        records: RecordStore,
+        topics: Collection[Topic],
+        kafka: Mapping[str, object],
+        source: str | None = None,
+    ) -> None:
+        self.foreign_count = 0
+        self._app = app
+        self._config = KafkaConfig(app, kafka)
+        self._records = records
+        self._topics = {topic.name: topic for topic in topics}
+        named = {topic.dead_letters for topic in topics if topic.dead_letters}
+        self._sources = [source] if source else sorted(named)
+        require(
+            self._sources,
+            f"no handler of {app!r} has dead_letters: name the topic with --dead-letter-topic",
+        )
+        self._run_steps = step_runner_for(records.client)
+        self._offsets = offsets_collection(records.client, records.database)
+        self._redriven = redriven_collection(records.client, records.database)
+
+    def scan(self, selection: LetterFilter) -> Iterator[Entry]:
+        """Yield each selected message once, without changing anything."""
+        for origin in selection.origins:
+            topic = origin.partition("/")[0]
+            require(topic in self._topics, f"{self._app!r} has no handler for the topic {topic!r}")
+        seen: set[bytes] = set()
+        for letter in filter(selection.matches, self._letters()):
+            record = RedriveRecord(self._redriven, self._app, letter.message)
+            if record.digest not in seen:
+                seen.add(record.digest)
+                yield Entry(letter, record, self._run_steps(self._state_of(letter.message, record)))
+
+    def redrive(self, entries: Iterable[Entry]) -> Iterator[bool]:
+        """Give each message to its handler, and yield whether it has now taken effect.
+
+        Raises:
+            SafeRetryError: The infrastructure has failed, or the program is at fault.
+        """
+        self._run_steps(self._records.prepare())
+        for entry in entries:
+            message = entry.letter.message
+            topic = self._topics[str(message.topic())]
+            executor = BatchExecutor(self._app, topic, self._records.client, self._run_steps)
+            outcome = entry.record.execute_once(executor, executor.handler_batch([message]))
+            if isinstance(outcome, Committed):
+                yield True
+            elif is_at_fault(outcome):
+                report_failure(executor, message, outcome.error)
+                yield False
+            else:
+                raise SafeRetryError(
+                    f"the redrive has stopped at {origin_of(message)}, which is not at fault "
+                    f"({type(outcome.error).__name__}: {outcome.error}). Fix the cause and repeat "
+                    "the command"
+                ) from outcome.error
+
+    def _letters(self) -> Iterator[DeadLetter]:
+        self.foreign_count = 0
+        for source in self._sources:
+            for letter in map(parse_letter, read_topic(self._config, source)):
+                if letter and letter.app == self._app and letter.message.topic() in self._topics:
+                    yield letter
+                else:
+                    self.foreign_count += 1
+
+    def _state_of(self, message: Message, record: RedriveRecord) -> Steps[State]:
+        if (yield from record.is_complete()):
+            return State.REDRIVEN
+        # Under any topic ID, because a letter can outlive its topic.
+        query = {
+            "_id.app": self._app,
+            "_id.topic": message.topic(),
+            "_id.partition": message.partition(),
+            "next": {"$gt": offset_of(message)},
+        }
+        passed = yield lambda: self._offsets.find_one(query)
+        return State.AHEAD if passed is None else State.WAITING
