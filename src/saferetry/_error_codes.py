@@ -303,6 +303,12 @@ def is_overloaded(exc: BaseException | None) -> bool:
     )
 
 
+def is_backpressure(exc: BaseException) -> bool:
+    """Return whether the server shed a command that the driver has already retried as asked."""
+    was_retried = has_label(exc, OVERLOADED_LABEL) and has_label(exc, RETRYABLE_LABEL)
+    return was_retried and code_of(exc) is not None
+
+
 def is_infrastructure(exc: BaseException | None) -> bool:
     """Return whether a driver error, transient or not, is the fault of neither data nor command."""
     return (
@@ -353,6 +359,15 @@ def code_of(exc: BaseException | None) -> int | None:
     """
     errors = sorted(_server_errors(exc), key=lambda error: not error.is_infrastructure)
     return errors[0].code if errors else None
+
+
+def error_name(exc: BaseException) -> str:
+    """Return an error's type with the server's code and its name, all of which are safe to log."""
+    code = code_of(exc)
+    if code is None:
+        return type(exc).__name__
+    name = next(error.name for error in _server_errors(exc) if error.code == code)
+    return f"{type(exc).__name__} {code}" + ("" if name.startswith(_UNNAMED_PREFIX) else f" {name}")
 
 
 @dataclass(frozen=True, slots=True)

@@ -120,6 +120,7 @@ class App:
         retry_on: Exceptions = (),
         on_failure: Callable[[Failure], Any] | None = None,
         name: str | None = None,
+        timeout: float | None = None,
     ) -> Callable[[Callable[P, R]], Callable[P, R]]:
         """Return a decorator that makes a function's MongoDB writes take effect once for each key.
 
@@ -140,6 +141,9 @@ class App:
             on_failure: called with a `Failure` instead of raising. Its writes and result are
                 committed under the key. If no key could be derived, it runs at every call.
             name: the handler's name in the records, for functions that move or share a name.
+            timeout: the seconds after which a call stops waiting and retrying, and raises the
+                transient error. The function's own code is not interrupted. A nested call has
+                the enclosing call's deadline instead.
 
         Raises:
             ConfigurationError: the function or an option is unsuitable.
@@ -148,7 +152,13 @@ class App:
 
         def decorate(function: Callable[P, R]) -> Callable[P, R]:
             handler = Handler(
-                function, key=key, same=same, retry_on=retry_on, on_failure=on_failure, name=name
+                function,
+                key=key,
+                same=same,
+                retry_on=retry_on,
+                on_failure=on_failure,
+                name=name,
+                timeout=timeout,
             )
             handler.check_no_retry_decorator()
             return self._register(handler)

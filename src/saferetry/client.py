@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import logging
+import math
 import re
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import pymongo
 from pymongo.client_options import ClientOptions
 
+from saferetry._deadline import current_deadline, current_poll
 from saferetry._driver import binding
 from saferetry._driver.backend import backend_of
 from saferetry._driver.explicit_session import ExplicitSession
 from saferetry._driver.hooks import ClientHooks
 from saferetry._driver.operation import TRANSACTION_ENDS, Operation
+from saferetry._driver.waits import configured_socket_timeout
 from saferetry._retry.client_state import ClientState
 from saferetry._retry.loop import RetryLoop
+from saferetry._retry.operation_deadline import run_within_deadline
 from saferetry._steps import Steps
 from saferetry._validation import require
 from saferetry.settings import Settings
@@ -54,9 +59,16 @@ class _RetryingClientMixin(ClientHooks):
         state = self._saferetry
         state.retry_seconds = min(state.settings.retry_ms / 1000, options.server_selection_timeout)
         if state.retry_seconds:
-            state.socket_timeout = options.pool_options.socket_timeout or 0.0
+            state.socket_timeout = configured_socket_timeout(options)
 
     def _dispatch(self, operation: Operation) -> Any:
+        """Run an operation, within a deadline if one applies."""
+        if current_deadline.get() or current_poll.get() or self._saferetry.poll_share < math.inf:
+            steps = run_within_deadline(operation, partial(self._route, operation))
+            return backend_of(operation.client).run(steps)
+        return self._route(operation)
+
+    def _route(self, operation: Operation) -> Any:
         """Run an operation in a handler's transaction, in the retry loop, or as PyMongo would."""
         if operation.has_explicit_session:
             if (statement := _as_statement(operation)) is not None:

@@ -12,6 +12,8 @@ from typing import Literal
 
 from pymongo.errors import OperationFailure
 
+from saferetry._error_codes import error_name
+
 __all__ = ["Callback", "Event", "Kind", "listen"]
 
 Kind = Literal[
@@ -81,6 +83,11 @@ def listen(callback: Callback) -> Callable[[], None]:
     return partial(_listeners.discard, callback)
 
 
+def is_observed(kind: Kind) -> bool:
+    """Return whether an event would reach a listener or the log. For saferetry's own use."""
+    return bool(_listeners) or _log.isEnabledFor(_LOG_LEVELS.get(kind, logging.WARNING))
+
+
 def emit(
     kind: Kind,
     *,
@@ -88,14 +95,15 @@ def emit(
     handler: str | None,
     seconds: float,
     exc: BaseException | None = None,
+    detail: str = "",
 ) -> None:
-    """Log an event and pass it to the listeners. For saferetry's own use."""
-    if _is_suppressed.get():
+    """Log an event with its detail, and pass it to the listeners. For saferetry's own use."""
+    if _is_suppressed.get() or not is_observed(kind):
         return
     code = exc.code if isinstance(exc, OperationFailure) else None
     error = None if exc is None else type(exc).__name__
     event = Event(kind=kind, app=app, handler=handler, seconds=seconds, code=code, error=error)
-    cause = (f": {error}" if error else "") + (f" {code}" if code else "")
+    cause = ("" if exc is None else f": {error_name(exc)}") + (f" ({detail})" if detail else "")
     # A listener or log handler that writes to MongoDB must not cause further events.
     with suppressed():
         level = _LOG_LEVELS.get(kind, logging.WARNING)

@@ -7,11 +7,13 @@ import os
 from dataclasses import dataclass, field, fields
 from typing import Any
 
-import environs
-
 from saferetry.errors import ConfigurationError
 
 _PREFIX = "SAFERETRY_"
+_BOOLEANS = {
+    **dict.fromkeys(("1", "true", "t", "yes", "y", "on"), True),
+    **dict.fromkeys(("0", "false", "f", "no", "n", "off"), False),
+}
 _log = logging.getLogger("saferetry")
 
 
@@ -19,11 +21,16 @@ def _setting(name: str, default: int, *, minimum: int = 0, maximum: int = 2**31 
     """Return a dataclass field whose default is read from the environment."""
 
     def read() -> object:
-        env = environs.Env(prefix=_PREFIX)
+        # Templates leave variables empty, and files from Windows end their lines with "\r".
+        text = os.environ.get(_PREFIX + name, "").strip()
+        if not text:
+            return default
+        if isinstance(default, bool):
+            return _BOOLEANS.get(text.lower(), text)
         try:
-            return env.bool(name, default) if isinstance(default, bool) else env.int(name, default)
-        except environs.EnvError:
-            return env.str(name)  # rejected later, together with any other invalid value
+            return int(text)
+        except ValueError:
+            return text  # rejected later, together with any other invalid value
 
     metadata = {"default": default, "range": range(minimum, maximum + 1)}
     return field(default_factory=read, metadata=metadata)
@@ -43,6 +50,10 @@ class Settings:
         socket_timeout_ms: `socketTimeoutMS` for a client that sets none; 0 means no timeout.
         keep_days: how long idempotency records are kept. It must exceed the topic's retention and
             the redelivery period of any queue.
+        max_poll_interval_ms: the `max.poll.interval.ms` of your own consumer loop. If it or
+            `max_poll_records` is set, each call's deadline is 90% of the interval divided by the
+            records. 0 means unset, and then counts as Kafka's default of 300,000.
+        max_poll_records: how many messages one poll can return. 0 means unset, and counts as 1.
         disabled: switches off the client's retries, `maxTimeMS` and refusals. Handlers stay
             idempotent, because completed work would otherwise be repeated.
 
@@ -57,6 +68,8 @@ class Settings:
     record_ms: int = _setting("RECORD_MS", 30_000, minimum=1)
     socket_timeout_ms: int = _setting("SOCKET_TIMEOUT_MS", 0)
     keep_days: int = _setting("KEEP_DAYS", 14, minimum=1, maximum=36_500)
+    max_poll_interval_ms: int = _setting("MAX_POLL_INTERVAL_MS", 0)
+    max_poll_records: int = _setting("MAX_POLL_RECORDS", 0)
     disabled: bool = _setting("DISABLED", default=False)
 
     def __post_init__(self) -> None:
@@ -80,10 +93,10 @@ class Settings:
 
     def _warn_of_unknown_variables(self) -> None:
         known = [_PREFIX + setting.name.upper() for setting in fields(self)]
-        unknown = [name for name in os.environ if name.startswith(_PREFIX) and name not in known]
-        if unknown:
-            _log.warning(
-                "%s is not a setting and is ignored. The settings are %s",
-                unknown[0],
-                ", ".join(known),
-            )
+        for name in os.environ:
+            if name.upper().startswith(_PREFIX) and name not in known:
+                _log.warning(
+                    "%s is not a setting and is ignored. The settings are %s",
+                    name,
+                    ", ".join(known),
+                )

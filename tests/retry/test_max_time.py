@@ -21,7 +21,6 @@ from tests.support.store import Store, retry_in_caller
 SOCKET_TIMEOUT = 5_000
 ONE_ATTEMPT = (4_750, 4_750)
 NO_LIMIT = None
-REMAINING_BUDGET = (5_000, 20_000)
 INCREMENT = {"$inc": {"n": 1}}
 
 
@@ -37,9 +36,9 @@ LIMITS: dict[str, tuple[tuple[int, int] | None, Callable[[Any], Any]]] = {
     "replace_one": (ONE_ATTEMPT, lambda c: c.replace_one({"_id": 1}, {})),
     "delete_one": (ONE_ATTEMPT, lambda c: c.delete_one({"_id": 0})),
     "find_one_and_update": (ONE_ATTEMPT, lambda c: c.find_one_and_update({}, INCREMENT)),
-    "insert_many": (REMAINING_BUDGET, lambda c: c.insert_many([{"_id": 10}])),
+    "insert_many": (ONE_ATTEMPT, lambda c: c.insert_many([{"_id": 10}])),
     "a bulk": (
-        REMAINING_BUDGET,
+        ONE_ATTEMPT,
         lambda c: c.bulk_write([InsertOne({"_id": 11}), DeleteOne({"_id": 11})]),
     ),
     "find_one": (ONE_ATTEMPT, lambda c: c.find_one({})),

@@ -11,6 +11,7 @@ import pymongo
 from bson import ObjectId
 from pymongo.errors import OperationFailure
 
+from saferetry._deadline import capped
 from saferetry._driver.topology import may_be_sharded, servers_of
 from saferetry._driver.types import Address, AnyClient, Document
 from saferetry._error_codes import Code
@@ -57,17 +58,18 @@ def same_cluster(client: AnyClient, other: AnyClient) -> bool:
     )
     if pair not in _probed:
         # An empty context keeps the probe out of the handler's transaction.
-        _probed[pair] = Context().run(lambda: _probe(client).matches(_probe(other)))
+        marks = [Context().run(_probe, each, capped(_PROBE_TIMEOUT)) for each in (client, other)]
+        _probed[pair] = marks[0].matches(marks[1])
     return _probed[pair]
 
 
-def _probe(client: AnyClient) -> _ClusterMarks:
+def _probe(client: AnyClient, timeout: float | None) -> _ClusterMarks:
     """Ask on a temporary sync client: the driver looks up sessions in code that cannot await."""
     options = {
         name: value for name, value in client._init_kwargs.items() if name not in _NOT_FOR_THE_PROBE
     }
     reply: Document
-    with pymongo.timeout(_PROBE_TIMEOUT), pymongo.MongoClient[Any](**options) as temporary:
+    with pymongo.timeout(timeout), pymongo.MongoClient[Any](**options) as temporary:
         try:
             reply = temporary.config.command("find", "version", singleBatch=True)
         except OperationFailure as exc:

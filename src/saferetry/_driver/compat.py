@@ -17,7 +17,8 @@ _BULK_FIELDS = "ops ordered let comment retrying started_retryable_write"
 _BACKEND_NAMES = {
     "mongo_client:{}MongoClient": (
         "_retry_internal _start_session _get_bound_session _return_server_session "
-        "_send_cluster_time _process_response _init_kwargs _loop"
+        "_send_cluster_time _process_response _init_kwargs _loop "
+        "_init_background _topology _retry_policy"
     ),
     "mongo_client:_ClientConnectionRetryable": (
         "run _get_server _client _session _bulk _func _is_read _retryable _retrying "
@@ -31,6 +32,8 @@ _BACKEND_NAMES = {
     "client_session": "_SESSION",
     "client_session:_Transaction": "set_starting reset conn_mgr opts",
     "cursor:{}Cursor": "_session",
+    "topology:Topology": "get_server_selection_timeout _create_pool_for_monitor _servers",
+    "server:Server": "request_check",
     "cursor_base:_ConnectionManager": "conn",
     "aggregation:_AggregationCommand": "_target",
     "bulk:_{}Bulk": f"{_BULK_FIELDS} collection current_run next_run gen_ordered gen_unordered",
@@ -45,6 +48,7 @@ _BACKEND_NAMES = {
 _SHARED_NAMES = {
     "helpers_shared": "_RETRYABLE_ERROR_CODES",
     "_csot": "get_timeout remaining DEADLINE",
+    "pool_options:PoolOptions": "_PoolOptions__socket_timeout _PoolOptions__wait_queue_timeout",
     "common:BaseObject": "_write_concern_for _read_preference_for",
     "bulk_shared:_Run": "ops op_type index_map idx_offset",
     "message:_Query": "exhaust codec_options session",

@@ -10,6 +10,7 @@ from saferetry._driver.explicit_session import new_explicit_session
 from saferetry._driver.operation import Operation
 from saferetry._driver.session import new_session
 from saferetry._driver.types import AnyClient, AnySession, Document
+from saferetry._driver.waits import bound_waits
 
 
 class ClientHooks:
@@ -18,6 +19,10 @@ class ClientHooks:
     def _dispatch(self, operation: Operation) -> Any:
         """Run an operation; the async client returns an awaitable."""
         raise NotImplementedError
+
+    def _init_background(self, *args: Any, **kwargs: Any) -> None:
+        super()._init_background(*args, **kwargs)  # type: ignore[misc]  # mixin
+        bound_waits(self)
 
     def _start_session(self: Any, implicit: bool, **options: Any) -> Any:  # noqa: FBT001
         if implicit:

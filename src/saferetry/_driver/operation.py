@@ -12,6 +12,7 @@ from bson.errors import BSONError
 from pymongo.asynchronous.collection import AsyncCollection
 from pymongo.collection import Collection
 from pymongo.errors import PyMongoError
+from pymongo.message import _GetMore, _Query
 
 from saferetry._driver.bulk import Bulk, ClientBulk, CollectionBulk, Namespace
 from saferetry._driver.closures import captured, rebind
@@ -101,13 +102,26 @@ class Operation:
         """The options with which its commands are encoded."""
         if self.bulk is not None:
             return self.bulk.codec_options
+        return getattr(self._owner, "codec_options", self.client.codec_options)
+
+    @property
+    def target(self) -> str:
+        """The namespaces that it reads or writes, for the log; empty if they are not known."""
+        if self.bulk is not None:
+            return " ".join(map(".".join, sorted(self.bulk.namespaces)))
+        owner = self._owner
+        if isinstance(owner, Collection | AsyncCollection):
+            return owner.full_name
+        return f"{owner.db}.{owner.coll}" if isinstance(owner, _Query | _GetMore) else ""
+
+    @property
+    def _owner(self) -> object:
+        """The driver's object that has issued it, such as a collection or a cursor's query."""
         if aggregation := getattr(self._closure, "__self__", None):
-            owner = aggregation._target
-        elif self.uses_cursor and (query := captured(self._closure, "operation")):
-            owner = query
-        else:
-            owner = captured(self._closure, "self")
-        return getattr(owner, "codec_options", self.client.codec_options)
+            return aggregation._target
+        if self.uses_cursor and (query := captured(self._closure, "operation")):
+            return query
+        return captured(self._closure, "self")
 
     @property
     def namespaces(self) -> set[Namespace]:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import pymongo
 from pymongo import _csot
+
+from saferetry._deadline import expiry
 
 # The argument of the enclosing `pymongo.timeout`, or None. 0 lifts the client's `timeoutMS`.
 enclosing_timeout: Callable[[], float | None] = _csot.get_timeout
@@ -16,9 +17,26 @@ enclosing_timeout: Callable[[], float | None] = _csot.get_timeout
 remaining_timeout: Callable[[], float | None] = _csot.remaining
 
 
+def is_under_applications_timeout() -> bool:
+    """Return whether a `pymongo.timeout` applies that ends before the call's deadline."""
+    return remaining_timeout() is not None and _csot.DEADLINE.get() < expiry()
+
+
+@contextmanager
+def capped_timeout() -> Iterator[None]:
+    """Make `pymongo.timeout` and `timeoutMS`, if either is in use, end by the call's deadline."""
+    token = _csot.DEADLINE.set(min(_csot.DEADLINE.get(), expiry()))
+    try:
+        yield
+    finally:
+        _csot.DEADLINE.reset(token)
+
+
 @contextmanager
 def independent_timeout(seconds: float, *, at_least: float | None = None) -> Iterator[None]:
     """Apply a timeout that may outlast the enclosing `pymongo.timeout`, as clean-up needs.
+
+    It never outlasts the call's deadline.
 
     Args:
         seconds: the timeout.
@@ -27,7 +45,7 @@ def independent_timeout(seconds: float, *, at_least: float | None = None) -> Ite
     remaining = remaining_timeout()
     if at_least is not None and remaining is not None:
         seconds = max(at_least, min(remaining, seconds))
-    token = _csot.DEADLINE.set(math.inf)
+    token = _csot.DEADLINE.set(expiry())
     try:
         with pymongo.timeout(seconds):
             yield

@@ -12,6 +12,7 @@ from saferetry._driver.types import AnyClient
 from saferetry._error_codes import (
     UNKNOWN_COMMIT_LABEL,
     has_label,
+    is_backpressure,
     is_infrastructure,
     is_transient,
 )
@@ -28,11 +29,11 @@ from saferetry._idempotency.model import (
 from saferetry._idempotency.nested import skipped_calls_are_durable
 from saferetry._idempotency.results import prepare_result
 from saferetry._idempotency.store import needs_record
+from saferetry._retry.retry_log import CallLabel
 from saferetry._steps import Steps
 from saferetry._transaction.base import Transaction, TransactionProvider
 from saferetry._transaction.budget import RetryBudget
 from saferetry._transaction.context import call_in_transaction
-from saferetry._transaction.sender import is_backpressure
 from saferetry._transaction.state import AttemptAborted
 from saferetry._transaction.transaction import ServerTransaction
 from saferetry.errors import SafeRetryError
@@ -71,11 +72,11 @@ class Attempt:
         self._transaction = self._new_transaction(budget)
 
     def _new_transaction(self, budget: RetryBudget) -> Transaction:
-        digest = self._work.identity.digest
+        identity = self._work.identity
         if isinstance(self._client, TransactionProvider):
-            return self._client._new_transaction(digest, budget)
-        app = self._work.identity.app
-        return ServerTransaction(self._client, app, digest, budget, self._is_completed_elsewhere)
+            return self._client._new_transaction(identity.digest, budget)
+        label = CallLabel(identity.app, identity.handler, identity.digest)
+        return ServerTransaction(self._client, label, budget, self._is_completed_elsewhere)
 
     def run(self) -> Steps[Outcome]:
         """Run the work and end its transaction."""

@@ -7,6 +7,7 @@ majority-committed, and an infrastructure error never goes to `on_failure`.
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from itertools import count
@@ -15,6 +16,7 @@ from typing import Any
 from pymongo.errors import OperationFailure, PyMongoError
 
 from saferetry import events
+from saferetry._deadline import Deadline, bounded_sleep, check_deadline, take_seconds, time_left
 from saferetry._driver.binding import bound_session, transaction_of
 from saferetry._driver.topology import election_id_of, has_failed_over
 from saferetry._driver.types import Document
@@ -23,6 +25,8 @@ from saferetry._error_codes import (
     Code,
     code_of,
     infrastructure_cause,
+    is_backpressure,
+    is_infrastructure,
     is_transient,
 )
 from saferetry._idempotency.attempt import Attempt, replay_keeps_diverging
@@ -38,10 +42,10 @@ from saferetry._idempotency.model import (
 from saferetry._idempotency.nested import run_nested
 from saferetry._idempotency.store import RecordStore
 from saferetry._retry.client_state import state_of
+from saferetry._retry.retry_log import CallLabel, current_retry_log
 from saferetry._steps import Sleep, Steps, backoff
 from saferetry._transaction.base import Transaction
 from saferetry._transaction.budget import RetryBudget
-from saferetry._transaction.sender import is_backpressure
 from saferetry.errors import RefusedInRecordError
 
 _INITIAL_BACKOFF = 0.001  # seconds
@@ -52,7 +56,12 @@ def run_once(invocation: Invocation, store: RecordStore) -> Steps[Any]:
     """Run a call unless it is complete, and return its new or stored result."""
     session = bound_session(store.client)
     if session is None:
-        return (yield from Executor(invocation, store).run())
+        share = take_seconds(state_of(store.client).poll_share)
+        seconds = min(share, invocation.handler.timeout)
+        if seconds == math.inf:
+            return (yield from Executor(invocation, store).run())
+        with Deadline(seconds):
+            return (yield from Executor(invocation, store).run())
     transaction = transaction_of(session)
     if not isinstance(transaction, Transaction):
         raise RefusedInRecordError(
@@ -69,6 +78,11 @@ class Executor:
         self._identity = invocation.identity
         self._store = store
         self._budget = RetryBudget(state_of(store.client).settings.record_ms / 1000)
+        self._retry_log = self._budget.log
+        self._retry_log.label = CallLabel(
+            self._identity.app, self._identity.handler, self._identity.digest
+        )
+        self._retried_error: BaseException | None = None  # what is raised at the deadline
         self._fallback: Fallback | None = None
         self._started = time.monotonic()
         self._attempts = 0
@@ -112,6 +126,7 @@ class Executor:
                 return self._invocation.result_of(record)
             if isinstance(outcome, Failed) and has_failed_over(self._store.client, election_id):
                 # The failure may rest on data that has been rolled back.
+                check_deadline()
                 if not self._may_retry(outcome.error, needs_budget=self._attempts > 1):
                     raise self._with_unknown_outcome(outcome.error)
             elif isinstance(outcome, Failed):
@@ -121,6 +136,7 @@ class Executor:
 
     def _attempt(self) -> Steps[Outcome]:
         self._attempts += 1
+        self._retried_error = None
         started = time.monotonic()
         attempt = Attempt(
             self._fallback or self._invocation,
@@ -142,16 +158,23 @@ class Executor:
         """
         find = self._store.confirm if confirm else self._store.find
         for failures in count():
+            token = current_retry_log.set(self._retry_log)
             try:
+                check_deadline()
                 with events.suppressed():  # the call reports its own events
                     yield from self._store.prepare()
                     record = yield from find(self._identity)
                 break
             except PyMongoError as exc:
+                if self._retried_error is not None and not time_left():
+                    error = self._with_unknown_outcome(self._retried_error)
+                    raise error from error.__cause__
                 may_pass = is_transient(exc) and not is_backpressure(exc)
                 if not (may_pass and self._may_retry(exc, needs_budget=True)):
                     self._with_unknown_outcome(exc)
                     raise
+            finally:
+                current_retry_log.reset(token)
             yield self._backoff(failures)
         return record
 
@@ -169,7 +192,7 @@ class Executor:
         try:
             return (yield from self._look_up(confirm=True))
         except PyMongoError as exc:
-            if isinstance(outcome, Failed) or not isinstance(outcome.error, PyMongoError):
+            if isinstance(outcome, Failed) or not is_infrastructure(outcome.error):
                 raise exc from outcome.error
         raise self._with_unknown_outcome(outcome.error)
 
@@ -183,14 +206,15 @@ class Executor:
                 "saferetry: the handler continued after this error, but its transaction cannot: "
                 "nothing was committed."
             )
-        is_infrastructure = infrastructure_cause(exc, unrelated=self._callers_error) is not None
+        is_outage = infrastructure_cause(exc, unrelated=self._callers_error) is not None
         if self._fallback is None and isinstance(exc, Exception):
             has_time = time.monotonic() - self._started < self._budget.seconds
             if isinstance(exc, self._invocation.handler.retry_on) and has_time:
-                self._emit("again", exc)
+                self._retried_error = exc
+                self._report_retry(exc)
                 yield self._backoff()
                 return
-            if not is_infrastructure:
+            if not is_outage:
                 self._fallback = self._invocation.fallback(exc, self._attempts)
             if self._fallback is not None:
                 self._emit("failed", exc)
@@ -201,19 +225,25 @@ class Executor:
     def _may_retry(self, error: BaseException, *, needs_budget: bool) -> bool:
         """Return whether to try again after this error, and if so emit the event."""
         if code_of(error) == Code.WRITE_CONFLICT:
-            self._budget.extend()  # whoever holds the document is making progress
+            self._budget.extend_for_contention()
         if replay_keeps_diverging(error, self._attempts):
             return False
-        if needs_budget and not self._budget.remaining:
+        if not time_left() or (needs_budget and not self._budget.allows_rerun):
             return False
-        self._emit("again", None if isinstance(error, AlreadyCompletedError) else error)
+        if is_transient(error):
+            self._retried_error = error
+        self._report_retry(error)
         return True
+
+    def _report_retry(self, error: BaseException) -> None:
+        self._emit("again", None if isinstance(error, AlreadyCompletedError) else error)
+        self._retry_log.warn_if_overdue(error, self._attempts, self._started)
 
     def _backoff(self, failed_lookups: int = 0) -> Sleep:
         """Return a wait that scales with the lost attempt, so that slow handlers take turns."""
         lost = min(self._last_attempt_seconds, self._budget.remaining)
         attempt = max(1, self._attempts) + failed_lookups
-        return Sleep(backoff(attempt, _INITIAL_BACKOFF + lost, max(_MAX_BACKOFF, lost)))
+        return bounded_sleep(backoff(attempt, _INITIAL_BACKOFF + lost, max(_MAX_BACKOFF, lost)))
 
     def _with_unknown_outcome(self, exc: BaseException) -> BaseException:
         """Return the error for the caller, with a note that the call can be repeated."""
@@ -231,6 +261,12 @@ class Executor:
         return exc
 
     def _emit(self, kind: events.Kind, exc: BaseException | None = None) -> None:
-        identity = self._identity
-        seconds = time.monotonic() - self._started
-        events.emit(kind, app=identity.app, handler=identity.handler, seconds=seconds, exc=exc)
+        if events.is_observed(kind):
+            events.emit(
+                kind,
+                app=self._identity.app,
+                handler=self._identity.handler,
+                seconds=time.monotonic() - self._started,
+                exc=exc,
+                detail=self._retry_log.describe(self._attempts),
+            )

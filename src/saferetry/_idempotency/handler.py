@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import io
+import math
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -40,6 +41,7 @@ class Handler:
         on_failure: Callable[[Failure], Any] | None,
         same: Sequence[str] | None = None,
         name: str | None = None,
+        timeout: float | None = None,
     ) -> None:
         require(
             inspect.isfunction(function),
@@ -54,6 +56,7 @@ class Handler:
         self.is_async = inspect.iscoroutinefunction(function)
         self.on_failure = on_failure
         self.retry_on = retry_on if isinstance(retry_on, tuple) else (retry_on,)
+        self.timeout = math.inf if timeout is None else timeout
         self._validate(retry_on)
 
         self._signature = inspect.signature(function)
@@ -75,6 +78,10 @@ class Handler:
             not (inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)),
             f"{self.origin} is a generator: it would write after the call has returned. "
             "Return a list",
+        )
+        require(
+            isinstance(self.timeout, int | float) and self.timeout is not True and self.timeout > 0,
+            f"{self.origin}: timeout must be a positive number of seconds, not {self.timeout!r}",
         )
         if self.on_failure is not None:
             require(

@@ -9,13 +9,14 @@ from itertools import count
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from saferetry._deadline import sleep_or_expire
 from saferetry._error_codes import infrastructure_cause
 from saferetry._idempotency.invocation import Invocation
 from saferetry._idempotency.model import AlreadyCompletedError
 from saferetry._idempotency.results import prepare_result
 from saferetry._idempotency.store import RecordStore, needs_record
 from saferetry._identity.call import CallIdentity
-from saferetry._steps import Sleep, Steps, backoff
+from saferetry._steps import Steps, backoff
 from saferetry._transaction.base import Transaction
 from saferetry._transaction.scopes import active_scopes
 from saferetry.errors import SafeRetryError
@@ -76,7 +77,7 @@ def _look_up_or_call(
             if transaction.lifecycle.abort_reason is not None or not isinstance(exc, Exception):
                 raise
             if isinstance(exc, invocation.handler.retry_on) and time.monotonic() < deadline:
-                yield Sleep(backoff(attempt))
+                yield from sleep_or_expire(backoff(attempt))
                 continue
             if infrastructure_cause(exc, unrelated=callers_error):
                 raise

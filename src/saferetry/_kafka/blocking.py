@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from typing import Protocol, TypeVar
 
+from saferetry._deadline import Deadline
 from saferetry._driver.backend import event_loop_of, is_async
 from saferetry._driver.types import AnyClient
+from saferetry._retry.client_state import state_of
 from saferetry._steps import Steps, run, run_async
 
 T = TypeVar("T")
@@ -32,7 +35,22 @@ def step_runner_for(client: AnyClient) -> StepRunner:
 
     That is the calling thread for a sync client, and the client's event loop for an async one. An
     async client that has no loop yet gets one in a background thread.
+
+    The poll settings do not limit the steps. Another thread keeps polling, and a batch that needs
+    more than one message's share would never finish.
     """
+    run_steps = _runner_for(client)
+    if state_of(client).poll_share == math.inf:
+        return run_steps
+    return lambda steps: run_steps(_without_deadline(steps))
+
+
+def _without_deadline(steps: Steps[T]) -> Steps[T]:
+    with Deadline(math.inf):
+        return (yield from steps)
+
+
+def _runner_for(client: AnyClient) -> StepRunner:
     if not is_async(client):
         return run
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import cast
 
+from saferetry._deadline import DEFAULT_POLL_INTERVAL_MS, POLL_MARGIN
 from saferetry._driver.types import Address, AnyClient
 from saferetry.settings import Settings
 
@@ -17,6 +19,7 @@ class ClientState:
         settings: the client's settings.
         retry_seconds: how long one command is retried.
         socket_timeout: seconds; 0 if there is none, or if retries are switched off.
+        poll_share: the seconds that the poll settings give each call; infinite without them.
         has_authenticated: whether any operation has had a reply, which proves the credentials.
         last_reap: the monotonic time of the latest search for abandoned transactions.
         reaped: by server, the session ids and `txnNumber`s that were killed but are still listed.
@@ -26,10 +29,18 @@ class ClientState:
     settings: Settings
     retry_seconds: float = 0.0
     socket_timeout: float = 0.0
+    poll_share: float = math.inf
     has_authenticated: bool = False
     last_reap: float = 0.0
     reaped: dict[Address | None, set[tuple[bytes, int]]] = field(default_factory=dict)
     memory_server: str = ""
+
+    def __post_init__(self) -> None:
+        interval_ms = self.settings.max_poll_interval_ms
+        records = self.settings.max_poll_records
+        if interval_ms or records:
+            interval = (interval_ms or DEFAULT_POLL_INTERVAL_MS) / 1000
+            self.poll_share = (1 - POLL_MARGIN) * interval / (records or 1)
 
 
 def state_of(client: AnyClient) -> ClientState:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from contextlib import nullcontext
+from functools import cached_property
 from typing import Any, NoReturn, cast
 
 import pymongo
@@ -12,13 +13,17 @@ from pymongo.errors import (
     BulkWriteError,
     ClientBulkWriteException,
     ConnectionFailure,
+    ExecutionTimeout,
     NetworkTimeout,
     PyMongoError,
+    ServerSelectionTimeoutError,
     WaitQueueTimeoutError,
 )
 
 from saferetry import events
+from saferetry._deadline import bounded_sleep, capped, current_deadline, expiry
 from saferetry._driver.attempt import RETRYABLE_CODES, new_attempt
+from saferetry._driver.backend import backend_of
 from saferetry._driver.bulk_errors import deferred_error, unwrap, wrap, write_errors_in
 from saferetry._driver.connection import Connection
 from saferetry._driver.operation import CODEC_ERRORS, Operation
@@ -26,6 +31,7 @@ from saferetry._driver.resend import UnsafeResendError
 from saferetry._driver.session import CommandObserver, mark_dirty
 from saferetry._driver.timeouts import enclosing_timeout, remaining_timeout
 from saferetry._driver.types import AnySession, Command, Document
+from saferetry._driver.waits import socket_wait
 from saferetry._error_codes import (
     AUTHENTICATION_CODES,
     OVERLOADED_LABEL,
@@ -33,7 +39,13 @@ from saferetry._error_codes import (
     Code,
 )
 from saferetry._retry.client_state import ClientState
-from saferetry._retry.max_time import max_time_ms
+from saferetry._retry.max_time import (
+    MAX_TIME_RATIO,
+    WAIT_GROWTH,
+    InjectedLimit,
+    limit_for,
+    may_be_limited,
+)
 from saferetry._retry.multi_write import MultiWrite, multi_write_of
 from saferetry._retry.outcome import (
     has_written,
@@ -41,14 +53,18 @@ from saferetry._retry.outcome import (
     may_have_been_applied,
     was_rejected,
 )
-from saferetry._retry.reaper import reap_abandoned
-from saferetry._steps import Sleep, Steps, backoff
+from saferetry._retry.reaper import MAX_IDLE_OTHER_APP, reap_abandoned
+from saferetry._retry.retry_log import RetryLog, current_retry_log
+from saferetry._steps import Steps, backoff
 from saferetry.errors import RetryRefusedError
 
 _INITIAL_BACKOFF = 0.1  # seconds
 _MAX_BACKOFF = 1.0  # seconds
 _AUTHENTICATION_GRACE = 3.0  # seconds for which a starting server may reject valid credentials
 _MIN_SOCKET_TIMEOUTS = 3  # that a command may use up, however short `retry_ms` is
+_SELECTION_SLICE = 1.0  # seconds after which a wait for a server checks whether to warn
+_SELECTION_PAUSE = 0.01  # seconds; just before a deadline the driver itself does not wait
+_REAP_MARGIN = 1.0  # seconds
 _WIRE_VERSION_5_0 = 13
 
 _UNKNOWN_OUTCOME = "saferetry: this write may have taken effect in part or whole."
@@ -57,7 +73,7 @@ _log = logging.getLogger("saferetry")
 
 
 class RetryLoop(CommandObserver):
-    """Retries one operation on its implicit session for as long as that is safe and may help."""
+    """Retries one operation for as long as that is safe and may help."""
 
     # These describe the latest command.
     _txn_number: int | None = None  # 0 if it had none; None until a command is sent
@@ -65,6 +81,8 @@ class RetryLoop(CommandObserver):
     _connection: Connection | None = None
     _max_time_ms: int | None = None  # the limit that was injected
 
+    _failures = 0
+    _raised_wait = 0.0  # seconds; replaces the socket timeout once a write has timed out
     _multi_write: MultiWrite | None = None
     _network_error: ConnectionFailure | None = None
     _first_rejected_login: float | None = None  # monotonic time
@@ -95,14 +113,15 @@ class RetryLoop(CommandObserver):
             self._socket_timeout = self._client_state.socket_timeout
         self._started = time.monotonic()
         self._deadline = self._started + self._retry_seconds  # no attempt starts after it
-        failures = 0
         try:
             while True:
                 try:
-                    result = yield self._attempt.run
+                    result = (
+                        yield self._run_with_raised_wait if self._raised_wait else self._attempt.run
+                    )
                 except PyMongoError as exc:
-                    failures += 1
-                    yield from self._prepare_retry_or_raise(unwrap(exc), failures)
+                    self._failures += 1
+                    yield from self._prepare_retry_or_raise(unwrap(exc))
                 except UnsafeResendError as exc:
                     self._decline_resend(exc)
                 except RetryRefusedError as exc:
@@ -126,12 +145,19 @@ class RetryLoop(CommandObserver):
             self._attempt.close()
             self._network_error = None  # its traceback refers to this frame
 
+    def _run_with_raised_wait(self) -> Any:
+        def steps() -> Steps[Any]:
+            with socket_wait(self._raised_wait):
+                return (yield self._attempt.run)
+
+        return backend_of(self._operation.client).run(steps())
+
     def on_command(self, command: Command, connection: Connection, *, is_retryable: bool) -> None:
         """Refuse the repetition of a multi-document write, and inject `maxTimeMS`."""
         operation = self._operation
         if self._attempt.is_probing:
-            if self._socket_timeout and is_retryable:
-                self._inject_max_time(command, is_resend=True)
+            if is_retryable:
+                self._inject_max_time(command, connection, is_resend=True)
             return
         if operation.is_client_bulk and "bulkWrite" not in command:
             return  # the driver is reading the cursor of results
@@ -154,12 +180,12 @@ class RetryLoop(CommandObserver):
             self._txn_number = txn_number
             seconds = max(self._retry_seconds, _MIN_SOCKET_TIMEOUTS * self._socket_timeout)
             self._deadline = time.monotonic() + seconds
-        if self._socket_timeout:
-            self._inject_max_time(command, is_resend=is_resend)
         self._is_safe_to_resend = operation.is_read or is_retryable
         if operation.bulk is not None and not operation.bulk.is_ordered and "insert" in command:
             # Before 5.0, the reply to a resent unordered insert omits its write errors.
             self._is_safe_to_resend &= connection.max_wire_version >= _WIRE_VERSION_5_0
+        if self._socket_timeout or current_deadline.get() is not None:
+            self._inject_max_time(command, connection, is_resend=is_resend)
 
     def on_reply(self, reply: Document) -> None:
         """Note what a reply proves, and interrupt a bulk write whose batch must be resent."""
@@ -168,30 +194,68 @@ class RetryLoop(CommandObserver):
             return
         if "errorLabels" in reply and was_rejected(reply):
             self._attempt.executions -= 1
+        if self._operation.bulk is not None and self._max_time_ms and _was_stopped(reply):
+            raise ExecutionTimeout(
+                "operation exceeded time limit",
+                Code.MAX_TIME_MS_EXPIRED.value,
+                {"ok": 0, "code": Code.MAX_TIME_MS_EXPIRED.value},
+            )
         if self._operation.bulk is not None and self._is_safe_to_resend and self._is_mongos:
             # mongos reports a shard's failure as write errors. If the driver saw them, it would
             # move on to the next `txnNumber`, after which the batch cannot be resent.
             for error in write_errors_in(reply):
-                if is_shard_failure(error) and time.monotonic() < self._deadline:
+                if is_shard_failure(error) and self._remaining > 0:
                     raise error
 
     @property
     def _is_mongos(self) -> bool:
         return self._connection is not None and self._connection.is_mongos
 
-    def _inject_max_time(self, command: Command, *, is_resend: bool) -> None:
-        if command.get("maxTimeMS", self._max_time_ms) != self._max_time_ms:
-            return  # the application has set its own
-        self._max_time_ms = max_time_ms(
-            command, self._operation, self._socket_timeout, self._deadline, is_resend=is_resend
-        )
-        if self._max_time_ms is None:
-            command.pop("maxTimeMS", None)
-        else:
+    @property
+    def _remaining(self) -> float:
+        """The seconds within which another attempt may start."""
+        return min(self._deadline, expiry()) - time.monotonic()
+
+    @cached_property
+    def _retry_log(self) -> RetryLog:
+        log = current_retry_log.get() or RetryLog()
+        log.namespace = self._operation.target
+        return log
+
+    def _inject_max_time(
+        self, command: Command, connection: Connection, *, is_resend: bool
+    ) -> None:
+        if isinstance(command.get("maxTimeMS"), InjectedLimit):
+            del command["maxTimeMS"]
+        self._max_time_ms = None
+        # Without a resend to complete it, a write that is stopped could stay partly applied.
+        if "maxTimeMS" in command or not (self._retry_seconds and self._is_safe_to_resend):
+            return
+        wait: float | None = self._raised_wait or self._socket_timeout
+        if current_deadline.get() is not None:
+            wait = capped(wait)
+        if wait and may_be_limited(command, self._operation, connection, is_resend=is_resend):
+            self._max_time_ms = limit_for(wait)
             command["maxTimeMS"] = self._max_time_ms
 
-    def _prepare_retry_or_raise(self, exc: PyMongoError, failures: int) -> Steps[None]:
-        if self._max_time_ms and getattr(exc, "code", None) == Code.MAX_TIME_MS_EXPIRED:
+    def _raise_wait(self, *, was_stopped: bool) -> None:
+        """Raise the socket wait, and with it the limit, for the resend of a timed-out write.
+
+        A write that the server has stopped gets all the remaining time, but returns once when the
+        reaper may end an idle transaction that blocks it. Silence may mean a lost reply instead,
+        so then the wait only doubles.
+        """
+        wait = self._remaining
+        if not was_stopped:
+            wait = min(wait, WAIT_GROWTH * self._raised_wait)
+        elif (until_reap := self._started + MAX_IDLE_OTHER_APP - time.monotonic()) > 0:
+            wait = min(wait, (until_reap + _REAP_MARGIN) / MAX_TIME_RATIO)
+        self._raised_wait = max(wait, WAIT_GROWTH * self._socket_timeout)
+
+    def _prepare_retry_or_raise(self, exc: PyMongoError) -> Steps[None]:
+        has_limit = self._max_time_ms is not None
+        was_stopped = has_limit and getattr(exc, "code", None) == Code.MAX_TIME_MS_EXPIRED
+        if was_stopped:
             # The application set no limit, so it expects a socket timeout. As a write concern
             # error the code means "applied but not yet replicated", and a resend waits again.
             timeout = NetworkTimeout("exceeded the socket timeout and was stopped on the server")
@@ -201,11 +265,13 @@ class RetryLoop(CommandObserver):
             if isinstance(error, ConnectionFailure):
                 self._network_error = error
         should_retry = self._should_retry(exc)
-        if should_retry and time.monotonic() < self._deadline:
+        if should_retry and self._remaining > 0:
             self._emit("resent", exc)
             mark_dirty(self._session)  # in case the backoff is interrupted
-            yield Sleep(backoff(failures, _INITIAL_BACKOFF, _MAX_BACKOFF))
+            yield bounded_sleep(backoff(self._failures, _INITIAL_BACKOFF, _MAX_BACKOFF))
             if (yield from self._wait_for_server(exc)):
+                if has_limit and isinstance(exc, NetworkTimeout) and not self._operation.is_read:
+                    self._raise_wait(was_stopped=was_stopped)
                 self._attempt.prepare_resend(exc)
                 return
         is_servers_answer = self._attempt.was_sent and not should_retry
@@ -213,15 +279,21 @@ class RetryLoop(CommandObserver):
 
     def _wait_for_server(self, exc: PyMongoError) -> Steps[bool]:
         """Return whether a server became available before the deadline."""
-        try:
-            with pymongo.timeout(max(self._deadline - time.monotonic(), 0.001)):
-                yield self._attempt.select_server
-                if isinstance(exc, NetworkTimeout) and not self._operation.is_read:
-                    # An abandoned transaction may hold the lock that this write needs.
-                    blocked_seconds = time.monotonic() - self._started
-                    yield from reap_abandoned(self._operation.client, blocked_seconds)
-        except PyMongoError:  # no server, or the client was closed
-            return False
+        while True:
+            self._retry_log.warn_if_overdue(exc, self._failures, self._started)
+            try:
+                with pymongo.timeout(max(min(self._remaining, _SELECTION_SLICE), 0.001)):
+                    yield self._attempt.select_server
+                break
+            except ServerSelectionTimeoutError:
+                if self._remaining <= 0:
+                    return False
+            except PyMongoError:  # the client was closed
+                return False
+            yield bounded_sleep(_SELECTION_PAUSE)
+        if isinstance(exc, NetworkTimeout) and not self._operation.is_read:
+            # An abandoned transaction may hold the lock that this write needs.
+            yield from reap_abandoned(self._operation.client, time.monotonic() - self._started)
         return True
 
     def _should_retry(self, exc: PyMongoError) -> bool:
@@ -300,4 +372,13 @@ class RetryLoop(CommandObserver):
 
     def _emit(self, kind: events.Kind, exc: Exception) -> None:
         seconds = time.monotonic() - self._started
-        events.emit(kind, app=None, handler=str(self._operation), seconds=seconds, exc=exc)
+        detail = self._retry_log.describe(self._failures)
+        name = str(self._operation)
+        events.emit(kind, app=None, handler=name, seconds=seconds, exc=exc, detail=detail)
+
+
+def _was_stopped(reply: Document) -> bool:
+    """Return whether `maxTimeMS` has ended a batch, after which the driver might send the next."""
+    codes = [reply.get("code"), reply.get("writeConcernError", {}).get("code")]
+    codes += [error.code for error in write_errors_in(reply)]
+    return Code.MAX_TIME_MS_EXPIRED in codes

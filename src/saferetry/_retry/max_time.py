@@ -5,41 +5,40 @@ A socket timeout ends only the waiting. Without a limit, each retry leaves a cop
 
 from __future__ import annotations
 
-import time
-
+from saferetry._driver.connection import Connection
 from saferetry._driver.operation import Operation
 from saferetry._driver.types import Document
 
-MAX_TIME_RATIO = 0.95  # of the socket timeout, so that the server gives up before the client
+MAX_TIME_RATIO = 0.95  # of the socket wait, so that the server gives up before the client
+
+# With its one retry, PyMongo completes a write that takes up to two socket timeouts.
+WAIT_GROWTH = 2 / MAX_TIME_RATIO
+
 _LARGEST_MAX_TIME_MS = 2**31 - 1
 
 
-def max_time_ms(
-    command: Document,
-    operation: Operation,
-    socket_timeout: float,
-    deadline: float,
-    *,
-    is_resend: bool,
-) -> int | None:
-    """Return the limit for a command outside a transaction, or None if it must not have one.
+class InjectedLimit(int):
+    """A `maxTimeMS` that is not the application's. The driver reuses some command documents."""
 
-    Args:
-        command: the command that is about to be sent.
-        operation: the operation that it belongs to.
-        socket_timeout: seconds.
-        deadline: the monotonic time at which retrying ends.
-        is_resend: whether the command has been sent before.
-    """
-    seconds = MAX_TIME_RATIO * socket_timeout
+    __slots__ = ()
+
+
+def limit_for(socket_wait: float) -> InjectedLimit:
+    """Return the `maxTimeMS` for a command whose reply is awaited for this many seconds."""
+    milliseconds = int(MAX_TIME_RATIO * socket_wait * 1000) or 1  # 0 would mean no limit
+    return InjectedLimit(min(milliseconds, _LARGEST_MAX_TIME_MS))
+
+
+def may_be_limited(
+    command: Document, operation: Operation, connection: Connection, *, is_resend: bool
+) -> bool:
+    """Return whether the server may stop a retryable command outside a transaction."""
     if operation.is_read:
-        if is_resend or not has_single_reply(command, operation.name):
-            return None
-    elif "txnNumber" not in command:
-        return None  # a limit could leave a non-retryable write partly applied
-    elif operation.bulk is not None or is_resend:
-        seconds = max(seconds, deadline - time.monotonic())
-    return min(int(seconds * 1000), _LARGEST_MAX_TIME_MS)
+        return not is_resend and has_single_reply(command, operation.name)
+    if operation.bulk is None or is_resend or not connection.is_mongos:
+        return True
+    # If an upsert lacks the shard key, no resend could complete a batch that was stopped halfway.
+    return not any(member.statement.get("upsert") for member in operation.bulk.members)
 
 
 def has_single_reply(command: Document, operation_name: str) -> bool:

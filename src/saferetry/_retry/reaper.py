@@ -25,7 +25,7 @@ from saferetry._steps import Steps
 # The seconds that a transaction may spend between statements while an operation is blocked.
 _MAX_IDLE = 3.0
 _MAX_IDLE_SAME_KEY = 10.0
-_MAX_IDLE_OTHER_APP = 10.0  # and the operation must have been blocked for as long
+MAX_IDLE_OTHER_APP = 10.0  # and the operation must have been blocked for as long
 
 _REAP_INTERVAL = 1.0  # seconds between a client's searches, each of which scans all sessions
 _REAP_TIMEOUT = 2.0  # seconds for the search and the kill on one server
@@ -135,8 +135,8 @@ def _is_abandoned(
         limit = _MAX_IDLE_SAME_KEY
     elif own_tag is not None and tag.app == own_tag.app:
         limit = _MAX_IDLE
-    elif blocked_seconds > _MAX_IDLE_OTHER_APP:
-        limit = _MAX_IDLE_OTHER_APP
+    elif blocked_seconds > MAX_IDLE_OTHER_APP:
+        limit = MAX_IDLE_OTHER_APP
     else:
         return False
     idle_seconds: float = transaction.get("idle_micros", 0) / 1e6

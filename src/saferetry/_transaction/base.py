@@ -12,6 +12,7 @@ from itertools import count
 from pymongo.read_concern import ReadConcern
 from pymongo.write_concern import WriteConcern
 
+from saferetry._deadline import sleep_or_expire
 from saferetry._driver.binding import AmbientTransaction, attach_transaction
 from saferetry._driver.types import AnySession
 from saferetry._steps import Sleep, Steps, backoff
@@ -153,7 +154,7 @@ class Transaction(AmbientTransaction, ABC):
                     f"{who} waits for another nested call or transaction of the same handler, "
                     "which does not end"
                 )
-            yield Sleep(backoff(attempt, maximum=0.05))
+            yield from sleep_or_expire(backoff(attempt, maximum=0.05))
 
     def drop_unfinished(self, enclosing: Set[object] = frozenset(), *, failed: bool) -> None:
         """Close the inner transactions that a call has left open.

@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import time
-from contextlib import AbstractContextManager, nullcontext
 
-import pymongo
-
+from saferetry._deadline import expiry
 from saferetry._driver.timeouts import remaining_timeout
+from saferetry._retry.retry_log import RetryLog
 
 _MAX_EXTENSION = 10  # a budget never extends beyond this multiple of its length
+_MAX_CONTENTION = 90.0  # seconds; well below Kafka's default poll interval of 300
+
+
+def contention_limit(seconds: float) -> float:
+    """Return for how many seconds a call with a budget of this length competes with others."""
+    return min(_MAX_EXTENSION * seconds, max(seconds, _MAX_CONTENTION))
 
 
 class RetryBudget:
-    """A deadline that progress extends, up to a limit. Thread-safe.
+    """A period that progress extends, up to a limit. Thread-safe.
 
-    An enclosing `pymongo.timeout` caps it.
+    The call's deadline and an enclosing `pymongo.timeout` cap it.
 
     Attributes:
         seconds: how long the call may continue without progress.
+        log: reports the retries that the budget is spent on.
         is_cancelled: whether `cancel` was called.
         timeouts: how many statements have timed out.
         longest_transaction: the longest time for which an attempt has kept a transaction open.
@@ -26,33 +32,44 @@ class RetryBudget:
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
+        self.log = RetryLog()
         self.is_cancelled = False
         self.timeouts = 0
         self.longest_transaction = 0.0
         longest = _MAX_EXTENSION * seconds
         if (remaining := remaining_timeout()) is not None:
             longest = min(longest, remaining)
-        self._final_deadline = time.monotonic() + longest
+        self._started = time.monotonic()
+        self._latest_end = min(self._started + longest, expiry())
         self.extend()
 
     @property
     def remaining(self) -> float:
-        """The seconds until the deadline, never negative."""
-        return max(0.0, self._deadline - time.monotonic())
+        """The seconds that are left, never negative."""
+        return max(0.0, self._end - time.monotonic())
+
+    @property
+    def allows_rerun(self) -> bool:
+        """Whether the handler may start over, which its own statements would count as progress."""
+        elapsed = time.monotonic() - self._started
+        return self.remaining > 0 and elapsed < contention_limit(self.seconds)
 
     def extend(self) -> None:
-        """Restart the clock, because this call or one that it waits for has made progress."""
+        """Restart the clock, because this call has made progress."""
         if not self.is_cancelled:
-            self._deadline = min(self._final_deadline, time.monotonic() + self.seconds)
+            self._end = min(self._latest_end, time.monotonic() + self.seconds)
+
+    def extend_for_contention(self) -> None:
+        """Restart the clock, because a competing call is making progress, within the limit."""
+        if time.monotonic() + self.seconds - self._started < contention_limit(self.seconds):
+            self.extend()
 
     def cancel(self) -> None:
         """Allow no further attempt."""
         self.is_cancelled = True
-        self._deadline = 0.0
+        self._end = 0.0
 
-    def statement_timeout(self, socket_timeout: float | None) -> AbstractContextManager[None]:
+    def socket_wait(self, socket_timeout: float) -> float:
         """Double a statement's time for each earlier timeout, so that a slow one can finish."""
-        if not (socket_timeout and self.timeouts):
-            return nullcontext()
-        doubled = socket_timeout * 2**self.timeouts
-        return pymongo.timeout(max(socket_timeout, min(doubled, self.remaining)))
+        doubled: float = socket_timeout * 2**self.timeouts
+        return max(socket_timeout, min(doubled, self.remaining))

@@ -8,6 +8,7 @@ from itertools import count
 
 from pymongo.errors import PyMongoError
 
+from saferetry._deadline import bounded_sleep, cleanup_time
 from saferetry._driver.admin import admin_command, command_in_session
 from saferetry._driver.connection import Connection
 from saferetry._driver.session import mark_dirty
@@ -17,7 +18,7 @@ from saferetry._driver.transaction import drop_pinned_connection, is_abortable, 
 from saferetry._driver.types import AnySession
 from saferetry._error_codes import Code, code_of, is_transient
 from saferetry._retry import reaper
-from saferetry._steps import Sleep, Steps, backoff
+from saferetry._steps import Steps, backoff
 
 _RESTART_TIMEOUT = 2.0  # seconds
 _RELEASE_TIMEOUT = 5.0  # seconds
@@ -86,11 +87,15 @@ class SessionCleanup:
             return
         interruption: BaseException | None = None
         # Driver errors are ignored: the client may have been closed.
-        with independent_timeout(_RELEASE_TIMEOUT, at_least=0.5), suppress(PyMongoError):
+        with (
+            cleanup_time(),
+            independent_timeout(_RELEASE_TIMEOUT, at_least=0.5),
+            suppress(PyMongoError),
+        ):
             for failures in count():
                 try:
                     if failures:
-                        yield Sleep(backoff(failures, maximum=0.1))
+                        yield bounded_sleep(backoff(failures, maximum=0.1))
                     if (remaining_timeout() or 0) > 0:
                         yield from self._end_on_server()
                         yield from restart_transaction(self._session)  # nothing is left to abort

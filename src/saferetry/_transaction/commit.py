@@ -8,14 +8,23 @@ from itertools import count
 
 from pymongo.errors import NetworkTimeout, OperationFailure, PyMongoError
 
+from saferetry._deadline import bounded_sleep
 from saferetry._driver.transaction import commit_again
 from saferetry._driver.types import AnySession
-from saferetry._error_codes import UNKNOWN_COMMIT_LABEL, Code, code_of, is_transient
-from saferetry._steps import Sleep, Steps, backoff
+from saferetry._error_codes import (
+    UNKNOWN_COMMIT_LABEL,
+    Code,
+    code_of,
+    is_backpressure,
+    is_transient,
+)
+from saferetry._steps import Steps, backoff
 from saferetry._transaction.budget import RetryBudget
 from saferetry._transaction.concerns import additional_concern_for
 from saferetry._transaction.replay import StatementLog
-from saferetry._transaction.sender import StatementSender, is_backpressure
+from saferetry._transaction.sender import StatementSender
+
+_COMMIT_NAMESPACE = "admin.$cmd"  # as the server logs it
 
 
 class Committer:
@@ -38,6 +47,7 @@ class Committer:
                 yield from self._sender.prepare_commit()
                 yield self._session.commit_transaction
             except PyMongoError as exc:
+                self._budget.log.namespace = _COMMIT_NAMESPACE
                 if self._needs_collections(exc):
                     self._sender.schedule_replay(exc)
                     yield from self._create_collections()
@@ -47,7 +57,8 @@ class Committer:
                 if exc.has_error_label(UNKNOWN_COMMIT_LABEL):
                     if isinstance(exc, NetworkTimeout):  # it may be waiting for a lock
                         yield from self._sender.reap_if_blocked(started)
-                    yield Sleep(backoff(attempt))  # only the commit may be repeated
+                    self._budget.log.on_retry(exc, attempt, started)
+                    yield bounded_sleep(backoff(attempt))  # only the commit may be repeated
                     continue
                 if not self._log.can_replay:
                     raise

@@ -14,27 +14,29 @@ from typing import Any
 
 from pymongo.errors import BulkWriteError, NetworkTimeout, OperationFailure, PyMongoError
 
+from saferetry._deadline import bounded_sleep, capped, current_deadline, time_left
 from saferetry._driver.connection import Connection
-from saferetry._driver.operation import CODEC_ERRORS, TRANSACTION_ENDS, Operation
+from saferetry._driver.operation import CODEC_ERRORS, TRANSACTION_ENDS, WRITE_COMMANDS, Operation
 from saferetry._driver.session import CommandObserver, observe
-from saferetry._driver.timeouts import remaining_timeout
+from saferetry._driver.timeouts import is_under_applications_timeout
 from saferetry._driver.topology import may_be_sharded
 from saferetry._driver.types import AnySession, Command, Document
+from saferetry._driver.waits import configured_socket_timeout, socket_wait
 from saferetry._error_codes import (
-    OVERLOADED_LABEL,
-    RETRYABLE_LABEL,
     TRANSACTION_LIMITS,
     Code,
     code_of,
-    has_label,
+    error_name,
+    is_backpressure,
     is_infrastructure,
     is_overloaded,
     is_transient,
 )
 from saferetry._retry import reaper
-from saferetry._retry.max_time import MAX_TIME_RATIO, has_single_reply
+from saferetry._retry.max_time import InjectedLimit, has_single_reply, limit_for
+from saferetry._retry.retry_log import CallLabel
 from saferetry._retry.transaction_tag import TransactionTag
-from saferetry._steps import Sleep, Steps, backoff
+from saferetry._steps import Steps, backoff
 from saferetry._transaction.base import HANDLER_HAS_ENDED
 from saferetry._transaction.budget import RetryBudget
 from saferetry._transaction.cleanup import SessionCleanup
@@ -44,15 +46,8 @@ from saferetry._transaction.state import Lifecycle, State
 from saferetry.errors import RefusedInRecordError
 
 _REAP_AFTER = 1.0  # seconds for which a statement is blocked before it runs the reaper
-_WRITE_COMMANDS = ("insert", "update", "delete", "findAndModify", "bulkWrite")
 
 _log = logging.getLogger("saferetry")
-
-
-def is_backpressure(exc: BaseException) -> bool:
-    """Return whether the server shed a command that the driver has already retried as asked."""
-    was_retried = has_label(exc, OVERLOADED_LABEL) and has_label(exc, RETRYABLE_LABEL)
-    return was_retried and code_of(exc) is not None
 
 
 class StatementSender(CommandObserver):
@@ -65,22 +60,23 @@ class StatementSender(CommandObserver):
     def __init__(
         self,
         session: AnySession,
-        app: str,
-        digest: str,
+        label: CallLabel,
         log: StatementLog,
         lifecycle: Lifecycle,
         budget: RetryBudget,
     ) -> None:
         self.last_error: BaseException | None = None
         self._session = session
-        self._comment = digest
-        self._tag = TransactionTag.for_call(app, digest)
+        self._comment = str(label)
+        self._tag = TransactionTag.for_call(label.app, label.digest)
         self._log = log
         self._lifecycle = lifecycle
         self._budget = budget
-        self._socket_timeout = session.client.options.pool_options.socket_timeout
-        self._max_time_ms = int(MAX_TIME_RATIO * (self._socket_timeout or 0) * 1000)
+        budget.log.label = label
+        self._socket_timeout = configured_socket_timeout(session.client.options)
+        self._socket_wait = self._socket_timeout
         self._has_users_max_time = False
+        self._is_restarted = False  # whether the pending replay already has its new transaction
         self._cleanup = SessionCleanup(session)
         self._rejections = RejectionGuard(session.client)
         observe(session, self)
@@ -91,8 +87,10 @@ class StatementSender(CommandObserver):
         self._budget.extend()
         for attempt in count(1):
             try:
-                with self._budget.statement_timeout(self._socket_timeout):
-                    result = yield from self._send_and_confirm(operation)
+                steps = self._send_and_confirm(operation)
+                result = (
+                    yield from self._with_raised_wait(steps) if self._budget.timeouts else steps
+                )
             except CODEC_ERRORS as exc:
                 if self._log.was_sent(operation, exc):
                     self._log.append(operation)
@@ -100,14 +98,27 @@ class StatementSender(CommandObserver):
                 raise
             except BaseException as exc:
                 self.schedule_replay(exc)
+                self._budget.log.namespace = operation.target
                 if not self._should_resend(operation, exc):
                     raise
                 # A bulk write is resent at once without its rejected member.
                 if is_transient(exc, has_authenticated=True):
                     yield from self.back_off(exc, attempt, started)
+                    if not time_left():
+                        self._lifecycle.doom(exc, retry=True)
+                        raise
             else:
                 self._log.append(operation)
                 return result
+
+    def _with_raised_wait(self, steps: Steps[Any]) -> Steps[Any]:
+        """Run steps with a longer socket wait, and so with a higher `maxTimeMS`."""
+        self._socket_wait = self._budget.socket_wait(self._socket_timeout)
+        try:
+            with socket_wait(self._socket_wait):
+                return (yield from steps)
+        finally:
+            self._socket_wait = self._socket_timeout
 
     def _send_and_confirm(self, operation: Operation) -> Steps[Any]:
         """Send a statement; through mongos, repeat a rejected write once its cause is durable."""
@@ -126,7 +137,8 @@ class StatementSender(CommandObserver):
 
     def prepare_commit(self) -> Steps[None]:
         """Replay if necessary, and raise `AttemptAborted` if what the handler saw may be gone."""
-        yield from self._replay_if_needed()
+        steps = self._replay_if_needed()
+        yield from self._with_raised_wait(steps) if self._budget.timeouts else steps
         if self._rejections.may_be_rolled_back:
             self._rerun_handler()
 
@@ -139,16 +151,18 @@ class StatementSender(CommandObserver):
             started: the monotonic time of the first attempt.
         """
         yield from self._restart()  # frees a pinned connection, which the reaper may need
+        self._is_restarted = True
+        self._budget.log.on_retry(exc, attempt, started)
         if is_overloaded(exc):
-            yield Sleep(backoff(attempt, initial=0.1, maximum=1.0))
+            yield bounded_sleep(backoff(attempt, initial=0.1, maximum=1.0))
             return
         yield from self.reap_if_blocked(started)
-        yield Sleep(backoff(attempt))
+        yield bounded_sleep(backoff(attempt))
 
     def reap_if_blocked(self, started: float) -> Steps[None]:
         """Run the reaper if a command that was first sent at this monotonic time is overdue."""
         blocked_seconds = time.monotonic() - started
-        if blocked_seconds > _REAP_AFTER:
+        if blocked_seconds > min(_REAP_AFTER, time_left()):  # also within a short deadline
             yield from reaper.reap_abandoned(self._session.client, blocked_seconds, self._tag)
 
     def suspend(self) -> Steps[None]:
@@ -165,10 +179,9 @@ class StatementSender(CommandObserver):
     def doom_for_infrastructure(self, exc: BaseException) -> None:
         """Rule out the commit after an error that is neither transient nor the handler's fault."""
         _log.warning(
-            "call %s cannot commit after an infrastructure error: %s %s",
+            "call %s cannot commit after an infrastructure error: %s",
             self._comment,
-            type(exc).__name__,
-            code_of(exc),
+            error_name(exc),
         )
         self._lifecycle.doom(exc, retry=False)
 
@@ -187,7 +200,7 @@ class StatementSender(CommandObserver):
         return not is_transient(exc, has_authenticated=is_from_handshake)
 
     def on_command(self, command: Command, connection: Connection, *, is_retryable: bool) -> None:  # noqa: ARG002
-        """Tag a command with the call's digest, log it, and inject `maxTimeMS`."""
+        """Tag a command with the call's label, log it, and inject `maxTimeMS`."""
         budget = self._budget
         budget.longest_transaction = max(budget.longest_transaction, self._cleanup.seconds_open)
         self._cleanup.on_command(connection)
@@ -203,13 +216,13 @@ class StatementSender(CommandObserver):
             self._tag.allowance = int(2 * budget.longest_transaction)
             command["readConcern"]["afterClusterTime"] = self._tag.encode()
         command.setdefault("comment", self._comment)
-        if self._max_time_ms and command.get("maxTimeMS") == self._max_time_ms:
-            del command["maxTimeMS"]  # ours: the driver reuses the command document of an insert
+        if isinstance(command.get("maxTimeMS"), InjectedLimit):
+            del command["maxTimeMS"]
         self._has_users_max_time = "maxTimeMS" in command
         self._log.on_command(command)
-        needs_limit = self._max_time_ms and not self._budget.timeouts
-        if needs_limit and (name in _WRITE_COMMANDS or has_single_reply(command, name)):
-            command.setdefault("maxTimeMS", self._max_time_ms)
+        wait = self._socket_wait if current_deadline.get() is None else capped(self._socket_wait)
+        if wait and (name in WRITE_COMMANDS or has_single_reply(command, name)):
+            command.setdefault("maxTimeMS", limit_for(wait))
 
     def on_reply(self, reply: Document) -> None:
         """Log a reply."""
@@ -223,7 +236,9 @@ class StatementSender(CommandObserver):
         while not self._lifecycle.has_ended:
             if not self._log.needs_replay:
                 return
-            yield from self._restart()
+            if not self._is_restarted:
+                yield from self._restart()
+            self._is_restarted = False
             if self._lifecycle.has_ended:  # aborted by another thread or task meanwhile
                 break
             self._log.needs_replay = False
@@ -233,7 +248,7 @@ class StatementSender(CommandObserver):
         raise RefusedInRecordError(HANDLER_HAS_ENDED)
 
     def _rerun_handler(self) -> None:
-        self._budget.extend()  # whoever changed the data is making progress
+        self._budget.extend_for_contention()
         error = self.last_error or OperationFailure(
             "the data that the handler read has changed", Code.NO_SUCH_TRANSACTION.value
         )
@@ -252,7 +267,7 @@ class StatementSender(CommandObserver):
         if isinstance(exc, NetworkTimeout) or (hit_max_time and not self._has_users_max_time):
             self._budget.timeouts += 1
         hit_users_timeout = (hit_max_time and self._has_users_max_time) or (
-            isinstance(exc, PyMongoError) and exc.timeout and remaining_timeout() is not None
+            isinstance(exc, PyMongoError) and exc.timeout and is_under_applications_timeout()
         )
         is_final = self.is_permanent(exc) or is_backpressure(exc)
         if is_final and not hit_users_timeout and is_infrastructure(exc):
@@ -266,7 +281,7 @@ class StatementSender(CommandObserver):
                 return True
             return False
         if code == Code.WRITE_CONFLICT:
-            self._budget.extend()  # whoever holds the document is making progress
+            self._budget.extend_for_contention()
         if not (self._log.can_replay and self._budget.remaining):
             self._lifecycle.doom(exc, retry=True)
         return self._lifecycle.abort_reason is None

@@ -19,6 +19,7 @@ from saferetry._driver.session import new_session
 from saferetry._driver.topology import may_be_sharded
 from saferetry._driver.types import AnyClient, AnySession
 from saferetry._error_codes import is_infrastructure, is_transient
+from saferetry._retry.retry_log import CallLabel
 from saferetry._steps import Sleep, Steps
 from saferetry._transaction.base import HANDLER_HAS_ENDED, Transaction
 from saferetry._transaction.budget import RetryBudget
@@ -43,8 +44,7 @@ class ServerTransaction(Transaction, StatementExecutor):
 
     Args:
         client: the app's client.
-        app: the app's name.
-        digest: identifies the idempotent call.
+        label: identifies the idempotent call.
         budget: how long statements and the commit may be retried.
         is_completed_elsewhere: looks up whether a concurrent call has done the same work.
     """
@@ -52,8 +52,7 @@ class ServerTransaction(Transaction, StatementExecutor):
     def __init__(
         self,
         client: AnyClient,
-        app: str,
-        digest: str,
+        label: CallLabel,
         budget: RetryBudget,
         is_completed_elsewhere: Callable[[], Steps[bool]],
     ) -> None:
@@ -62,7 +61,7 @@ class ServerTransaction(Transaction, StatementExecutor):
         self._client = client
         self._is_completed_elsewhere = is_completed_elsewhere
         self._log = StatementLog(client)
-        self._sender = StatementSender(self.session, app, digest, self._log, self.lifecycle, budget)
+        self._sender = StatementSender(self.session, label, self._log, self.lifecycle, budget)
         self._lock = TicketLock()
         self._rolled_back: set[object] = set()  # savepoints
         self._deferred: set[Operation] = set()  # waiting for an inner transaction to end

@@ -1,0 +1,277 @@
+"""Shares the time between two polls of a Kafka consumer among the messages of one poll."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence, Sized
+from typing import Any, Literal, Self
+
+from pymongo.common import SERVER_SELECTION_TIMEOUT
+
+from saferetry._deadline import (
+    DEFAULT_POLL_INTERVAL_MS,
+    POLL_MARGIN,
+    Deadline,
+    current_poll,
+    time_left,
+)
+from saferetry._driver.types import AnyClient
+from saferetry._retry.client_state import state_of
+from saferetry._validation import is_positive_int, require
+from saferetry.client import AsyncMongoClient, MongoClient
+from saferetry.errors import ConfigurationError
+from saferetry.settings import Settings
+
+Library = Literal["confluent-kafka", "kafka-python", "aiokafka"]
+Clock = Callable[[], float]
+Records = int | Sequence[object] | Mapping[Any, Sized]
+
+_DEFAULT_RECORDS = {"confluent-kafka": 1, "kafka-python": 500}  # aiokafka has no limit
+_ASSUMED_SOCKET_TIMEOUT = 20.0  # seconds, for a client that has none
+_MAX_EXECUTIONS = 4
+
+_log = logging.getLogger("saferetry")
+
+
+class Budget:
+    """One message's time. In a `with` block, all MongoDB operations and handlers share it.
+
+    Args:
+        seconds: the time from now.
+        executions: informational; see `PollBudget.executions`.
+        clock: a monotonic clock in seconds.
+    """
+
+    def __init__(
+        self, seconds: float, *, executions: int | None = None, clock: Clock = time.monotonic
+    ) -> None:
+        self.executions = executions
+        self._clock = clock
+        self._expires = clock() + seconds
+        self._deadline: Deadline | None = None
+
+    def remaining(self) -> float:
+        """Return the seconds that are left, never negative."""
+        return max(0.0, self._expires - self._clock())
+
+    def at_most(self, seconds: float) -> Budget:
+        """Return a budget that ends with this one, or in this many seconds if that is sooner."""
+        return Budget(min(seconds, self.remaining()), executions=self.executions, clock=self._clock)
+
+    def within(self, outer: Budget | None) -> Budget:
+        """Return a budget that ends when the first of the two does."""
+        return self if outer is None else self.at_most(outer.remaining())
+
+    def __enter__(self) -> Self:
+        require(self._deadline is None, "this Budget is in use: take one for each `with` block")
+        self._deadline = Deadline(min(self.remaining(), time_left()))
+        self._deadline.__enter__()
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        if self._deadline is not None:
+            self._deadline.__exit__(*exc_info)
+            self._deadline = None
+
+
+class PollBudget:
+    """Ends the MongoDB work for one poll's messages before the next poll is due. Thread-safe.
+
+    After `start`, each decorated call in that thread or task takes one message's share as its
+    deadline, and so does each operation outside a handler. `with budget():` takes one share for
+    a whole block, in any thread. Time that a message does not use goes to the later ones.
+
+    Args:
+        max_poll_interval_ms: the consumer's `max.poll.interval.ms`; by default from the settings.
+        max_poll_records: how many messages a poll can return; by default from the settings.
+        client: the client whose settings and timeouts apply.
+        settings: by default the client's, or else those of the environment.
+        clock: a monotonic clock in seconds.
+
+    Attributes:
+        executions: how many attempts, from 1 to 4, fit into a share if each uses up all the
+            client's timeouts. It is informational: only time limits the retries.
+
+    Raises:
+        ConfigurationError: the interval or the number of messages is missing or invalid.
+
+    Example:
+        budget = PollBudget(300_000, 100)
+        messages = consumer.consume(100, timeout=1)
+        budget.start(messages)
+    """
+
+    def __init__(
+        self,
+        max_poll_interval_ms: int | None = None,
+        max_poll_records: int | None = None,
+        *,
+        client: AnyClient | None = None,
+        settings: Settings | None = None,
+        clock: Clock = time.monotonic,
+    ) -> None:
+        settings = _settings_of(client, settings)
+        self._interval = _required("max_poll_interval_ms", max_poll_interval_ms, settings) / 1000
+        self._max_records = _required("max_poll_records", max_poll_records, settings)
+        self._usable = (1 - POLL_MARGIN) * self._interval
+        self._even_share = self._usable / self._max_records
+        self._slowest_attempt = _slowest_attempt(client, settings)
+        attempts = int(self._even_share / self._slowest_attempt)
+        self.executions = max(1, min(attempts, _MAX_EXECUTIONS))
+        self._clock = clock
+        self._lock = threading.RLock()
+        self._polled_at: float | None = None
+        self._pending = 0
+
+    @classmethod
+    def from_config(
+        cls,
+        config: Mapping[str, Any],
+        *,
+        library: Library | None = None,
+        max_poll_records: int | None = None,
+        client: AnyClient | None = None,
+        settings: Settings | None = None,
+    ) -> Self:
+        """Return the budget for a consumer's configuration, and warn if it commits automatically.
+
+        Args:
+            config: the consumer's options. Missing ones come from the settings, or else from the
+                library's defaults.
+            library: whose options they are. Dotted names imply confluent-kafka.
+            max_poll_records: the argument of `consume` or `getmany`.
+            client: as in the constructor.
+            settings: as in the constructor.
+
+        Raises:
+            ConfigurationError: a value is missing or invalid.
+        """
+        settings = _settings_of(client, settings)
+        options = {name.replace(".", "_"): value for name, value in config.items()}
+        _warn_of_auto_commit(options)
+        if library is None and any("." in name for name in config):
+            library = "confluent-kafka"
+        interval = _configured("max_poll_interval_ms", options, settings)
+        records = (
+            max_poll_records
+            or _configured("max_poll_records", options, settings)
+            or _DEFAULT_RECORDS.get(library or "")
+        )
+        return cls(interval or DEFAULT_POLL_INTERVAL_MS, records, client=client, settings=settings)
+
+    def start(self, records: Records | None = None) -> None:
+        """Begin a new interval in this thread or task. Call it whenever a poll has returned.
+
+        Args:
+            records: the number of messages, their list, or a mapping of partitions to lists. By
+                default `max_poll_records`.
+
+        Raises:
+            ConfigurationError: `records` is anything else.
+        """
+        pending = self._max_records if records is None else _count(records)
+        with self._lock:
+            self._pending = pending
+            self._polled_at = self._clock()
+        current_poll.set(self._take_implicit_share)
+
+    def stop(self) -> None:
+        """Stop limiting calls until the next `start`, for code that runs after the loop."""
+        with self._lock:
+            self._polled_at = None
+
+    def __call__(self, argument: object = None) -> Budget:  # noqa: ARG002 - the message, if any
+        """Take the next message's share.
+
+        Raises:
+            ConfigurationError: the budget is not started.
+        """
+        with self._lock:
+            if self._polled_at is None:
+                raise ConfigurationError("PollBudget: call start() whenever a poll has returned")
+            seconds = self._take_share(self._clock() - self._polled_at)
+        return Budget(seconds, executions=self.executions, clock=self._clock)
+
+    def _take_implicit_share(self) -> float | None:
+        with self._lock:
+            if self._polled_at is None:
+                return None
+            elapsed = self._clock() - self._polled_at
+            if elapsed <= self._interval:
+                return self._take_share(elapsed)
+            # No poll came in time, so the loop may have ended. Its thread must remain usable.
+            if not self._pending:
+                return None
+            self._pending -= 1
+            return self._even_share
+
+    def _take_share(self, elapsed: float) -> float:
+        """Return an even share, or more if that leaves each later message its slowest attempt."""
+        remaining = max(0.0, self._usable - elapsed)
+        self._pending = max(0, self._pending - 1)
+        later = self._pending
+        return max(remaining / (later + 1), remaining - later * self._slowest_attempt)
+
+
+def _settings_of(client: AnyClient | None, settings: Settings | None) -> Settings:
+    require(
+        client is None or isinstance(client, MongoClient | AsyncMongoClient),
+        "PollBudget limits only saferetry's clients: from saferetry import MongoClient",
+    )
+    if settings is not None:
+        return settings
+    return Settings() if client is None else state_of(client).settings
+
+
+def _required(name: str, given: int | None, settings: Settings) -> int:
+    value: int = getattr(settings, name) if given is None else given
+    require(
+        given is not None or value,
+        f"PollBudget: {name} is not known: pass it, or set SAFERETRY_{name.upper()}",
+    )
+    require(is_positive_int(value), f"PollBudget: {name} must be a positive integer, not {value!r}")
+    return value
+
+
+def _configured(name: str, options: Mapping[str, Any], settings: Settings) -> int:
+    value = options.get(name) or getattr(settings, name)
+    try:
+        return int(value)
+    except (TypeError, ValueError):
+        raise ConfigurationError(
+            f"PollBudget: the consumer's {name} must be a whole number, not {value!r}"
+        ) from None
+
+
+def _count(records: Records) -> int:
+    if isinstance(records, Mapping):
+        return sum(map(len, records.values()))
+    if isinstance(records, list | tuple):
+        return len(records)
+    if type(records) is int and records >= 0:
+        return records
+    raise ConfigurationError(
+        "PollBudget.start() takes the number of polled messages, or their list or mapping, not "
+        f"this {type(records).__name__}"
+    )
+
+
+def _slowest_attempt(client: AnyClient | None, settings: Settings) -> float:
+    """Return the seconds for a server selection and the driver's two sends, if all time out."""
+    selection: float = SERVER_SELECTION_TIMEOUT
+    socket_timeout = settings.socket_timeout_ms / 1000
+    if client is not None and state_of(client).socket_timeout:
+        selection = client.options.server_selection_timeout
+        socket_timeout = state_of(client).socket_timeout
+    return selection + 2 * (socket_timeout or _ASSUMED_SOCKET_TIMEOUT)
+
+
+def _warn_of_auto_commit(options: Mapping[str, Any]) -> None:
+    switches = ("enable_auto_commit", "enable_auto_offset_store")
+    if all(str(options.get(name, True)).lower() not in ("false", "0") for name in switches):
+        _log.warning(
+            "this consumer commits offsets automatically, so a message whose call fails may be "
+            "lost. Set enable.auto.commit to false, and commit after the handler has returned"
+        )

@@ -1,0 +1,84 @@
+"""What the person on call sees of a call: its name in the profiler, and its retries in the log."""
+
+from __future__ import annotations
+
+import logging
+import time
+from contextvars import ContextVar
+from typing import NamedTuple
+
+from saferetry import events
+from saferetry._error_codes import error_name
+
+_WARN_AFTER = 5.0  # seconds
+_WARNING_INTERVAL = 30.0  # seconds
+
+_log = logging.getLogger("saferetry")
+_is_logging: ContextVar[bool] = ContextVar("saferetry_is_logging", default=False)
+
+
+class CallLabel(NamedTuple):
+    """Names an idempotent call without revealing its key. As text, it is the commands' comment."""
+
+    app: str
+    handler: str
+    digest: str
+
+    def __str__(self) -> str:
+        return f"saferetry:{self.app}:{self.handler}:{self.digest}"
+
+
+class RetryLog:
+    """The retries of one call, or of one operation outside a handler.
+
+    Attributes:
+        label: the call; None outside a handler.
+        namespace: where the latest error occurred, if that is known.
+    """
+
+    label: CallLabel | None = None
+    namespace = ""
+    _started: float | None = None
+    _warn_after = 0.0
+
+    def describe(self, attempt: int) -> str:
+        """Return the details for a log line."""
+        details = (self.label, self.namespace, attempt and f"attempt {attempt}")
+        return ", ".join(str(detail) for detail in details if detail)
+
+    def on_retry(self, exc: BaseException, attempt: int, started: float) -> None:
+        """Log a retry that has no event of its own; see `warn_if_overdue`."""
+        _write(logging.INFO, "retrying after %s (%s)", error_name(exc), self.describe(attempt))
+        self.warn_if_overdue(exc, attempt, started)
+
+    def warn_if_overdue(self, exc: BaseException, attempt: int, started: float) -> None:
+        """Warn once retrying has lasted for five seconds, and from then on at intervals.
+
+        Args:
+            exc: the latest error. Its message may hold user data, and is not logged.
+            attempt: the number of the attempt that failed.
+            started: the monotonic time at which the failing work began.
+        """
+        if self._started is None:
+            self._started = started
+            self._warn_after = _WARN_AFTER
+        seconds = time.monotonic() - self._started
+        if seconds >= self._warn_after:
+            self._warn_after = seconds + _WARNING_INTERVAL
+            message = "still retrying after %.0f s: %s (%s)"
+            _write(logging.WARNING, message, seconds, error_name(exc), self.describe(attempt))
+
+
+# Set during a call's lookups, so that their retries are reported as the call's.
+current_retry_log: ContextVar[RetryLog | None] = ContextVar("saferetry_retry_log", default=None)
+
+
+def _write(level: int, message: str, *args: object) -> None:
+    if _is_logging.get():
+        return  # a log handler that writes to MongoDB is being retried
+    token = _is_logging.set(True)
+    try:
+        with events.suppressed():
+            _log.log(level, message, *args)
+    finally:
+        _is_logging.reset(token)

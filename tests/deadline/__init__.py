@@ -1,0 +1,1 @@
+"""Deadlines, the poll budget, and what a retrying call reports."""
