@@ -57,6 +57,25 @@ def test_unknown_environment_variable_is_logged(
     assert "SAFERETRY_RETRYMS is not a setting" in caplog.text
 
 
+def test_empty_variable_is_unset(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SAFERETRY_RETRY_MS", "")
+    assert Settings().retry_ms == 20_000
+
+
+@pytest.mark.parametrize("text", ["true\r", " 1"])
+def test_variable_is_stripped(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    monkeypatch.setenv("SAFERETRY_DISABLED", text)
+    assert Settings().disabled is True
+
+
+def test_lower_case_variable_is_logged(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("saferetry_disabled", "1")
+    assert not Settings().disabled
+    assert "saferetry_disabled is not a setting" in caplog.text
+
+
 def test_disabling_works_even_if_other_variables_are_invalid(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

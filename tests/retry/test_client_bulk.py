@@ -124,3 +124,10 @@ async def test_lose_reply_covers_the_bulkWrite_command(
     with lose_reply(client):
         await done(client.bulk_write([ADD(upsert=True, namespace=f"{database_name}.c")]))
     assert await done(client[database_name].c.find_one()) == {"_id": 1, "n": 1}
+
+
+async def test_bulk_write_that_the_server_has_stopped_is_completed(store: Store) -> None:
+    slow = partial(UpdateOne, {"_id": 2, "$where": "sleep(600) || true"}, INCREMENT)
+    result = await done(write(store.orders(socketTimeoutMS=200), ADD, slow))
+    assert (result.modified_count, store.values()) == (2, [0, 1, 1])
+    assert store.log.commands("bulkWrite")[0]["maxTimeMS"] == 190

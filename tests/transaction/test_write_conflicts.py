@@ -3,9 +3,16 @@
 from typing import Any
 
 import pymongo
+import pytest
 
 from tests.support.driving import done
 from tests.support.service import Service
+
+
+@pytest.fixture(autouse=True)
+def long_contention_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a short retry budget from limiting the whole test, which a busy machine slows down."""
+    monkeypatch.setattr("saferetry._transaction.budget._MAX_EXTENSION", 1_000)
 
 
 async def increment_total(service: Service) -> None:

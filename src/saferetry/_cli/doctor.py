@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import platform
 import re
 from collections.abc import Iterator, Mapping
@@ -16,6 +17,8 @@ from pymongo.errors import ConnectionFailure, OperationFailure, PyMongoError
 from pymongo.read_preferences import ReadPreference
 
 from saferetry._cli.server_probe import probe
+from saferetry._cli.worst_case import describe_operation, describe_poll
+from saferetry._deadline import Deadline
 from saferetry._driver.topology import is_standalone
 from saferetry._error_codes import Code
 from saferetry._idempotency.store import COLLECTION as RECORDS_COLLECTION
@@ -78,7 +81,11 @@ def examine(
     )
     yield Finding("versions", versions)
     try:
-        with MongoClient[_Document](uri) as client, pymongo.timeout(_TIMEOUT_SECONDS):
+        with (
+            MongoClient[_Document](uri) as client,
+            Deadline(math.inf),  # the poll settings are not meant for these checks
+            pymongo.timeout(_TIMEOUT_SECONDS),
+        ):
             hello = client.admin.command("hello")
             build_info = client.server_info()
             server_version = build_info["version"]
@@ -86,6 +93,7 @@ def examine(
             yield _check_topology(client, hello, server_version)
             yield _check_retryable_writes(client)
             yield _check_timeouts(client)
+            yield Finding("poll interval", describe_poll(client))
             yield _check_write_concern(client, hello, build_info)
             yield from _check_default_database(client)
             yield _check_privileges(database)
@@ -188,14 +196,7 @@ def _check_timeouts(client: MongoClient[_Document]) -> Finding:
             "no socket timeout: an operation may block forever if the server stops responding",
             "add socketTimeoutMS=10000 to the URI, or more if your slowest query takes longer",
         )
-    retry_period = max(
-        state_of(client).retry_seconds, 3 * socket_timeout, options.server_selection_timeout
-    )
-    worst_case = retry_period + socket_timeout
-    return Finding(
-        "waiting",
-        f"socket timeout {socket_timeout:g} s: an operation may block for {worst_case:g} s",
-    )
+    return Finding("waiting", describe_operation(client, socket_timeout))
 
 
 def _check_write_concern(

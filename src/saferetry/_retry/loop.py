@@ -61,7 +61,7 @@ from saferetry.errors import RetryRefusedError
 _INITIAL_BACKOFF = 0.1  # seconds
 _MAX_BACKOFF = 1.0  # seconds
 _AUTHENTICATION_GRACE = 3.0  # seconds for which a starting server may reject valid credentials
-_MIN_SOCKET_TIMEOUTS = 3  # that a command may use up, however short `retry_ms` is
+MIN_SOCKET_TIMEOUTS = 3  # that a command may use up, however short `retry_ms` is
 _SELECTION_SLICE = 1.0  # seconds after which a wait for a server checks whether to warn
 _SELECTION_PAUSE = 0.01  # seconds; just before a deadline the driver itself does not wait
 _REAP_MARGIN = 1.0  # seconds
@@ -178,7 +178,7 @@ class RetryLoop(CommandObserver):
         self._attempt.executions = self._attempt.executions + 1 if is_resend and txn_number else 1
         if not is_resend:  # each batch of a bulk write has its own deadline
             self._txn_number = txn_number
-            seconds = max(self._retry_seconds, _MIN_SOCKET_TIMEOUTS * self._socket_timeout)
+            seconds = max(self._retry_seconds, MIN_SOCKET_TIMEOUTS * self._socket_timeout)
             self._deadline = time.monotonic() + seconds
         self._is_safe_to_resend = operation.is_read or is_retryable
         if operation.bulk is not None and not operation.bulk.is_ordered and "insert" in command:

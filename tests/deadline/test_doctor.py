@@ -1,0 +1,21 @@
+"""`saferetry doctor` shows whether calls fit into the poll interval."""
+
+import pytest
+
+from saferetry._cli.doctor import examine
+
+
+@pytest.mark.parametrize(
+    ("interval", "records", "expected"),
+    [
+        ("", "", "90 s + 30 s for its last attempt = 120 s"),
+        ("8000", "2", "(8 s - 10%) / 2 records = 3.6 s"),
+        ("1", "9", "= 0.0001 s"),  # the doctor's own commands are exempt
+    ],
+)
+def test_doctor_prints_the_worst_case(mongod, monkeypatch, interval, records, expected):
+    monkeypatch.setenv("SAFERETRY_MAX_POLL_INTERVAL_MS", interval)
+    monkeypatch.setenv("SAFERETRY_MAX_POLL_RECORDS", records)
+    findings = {finding.topic: finding for finding in examine(mongod.uri)}
+    assert expected in findings["poll interval"].found
+    assert not findings["server"].is_wrong
