@@ -26,6 +26,7 @@ nav:
       - kafka.md
       - typed-messages.md
       - dead-letters.md
+      - deadlines.md
       - testing.md
       - operations.md
       - sharding.md
