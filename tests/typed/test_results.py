@@ -220,6 +220,22 @@ async def test_beanie_document_as_argument_and_result(service):
     assert service.stored("total", "Order") == [7]
 
 
+@async_only
+async def test_unfetched_beanie_link_is_rebuilt(service):
+    class Customer(beanie.Document):
+        pass
+
+    class Invoice(beanie.Document):
+        customer: beanie.Link[Customer]
+
+    await beanie.init_beanie(service.db, document_models=[Customer, Invoice])
+    customer = await Customer().insert()
+    await Invoice(customer=customer).insert()
+    handle = deploy(service, Invoice, await Invoice.find_one())
+    for _ in range(2):
+        assert await (await handle("k")).customer.fetch() == customer
+
+
 async def test_on_failure_may_declare_a_type_of_its_own(service):
     async def refund(failure) -> Refund:
         return Refund(total=1)

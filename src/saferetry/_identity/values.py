@@ -20,7 +20,14 @@ from uuid import UUID
 from bson import Code, ObjectId
 
 from saferetry._typed.equality import is_faithful
-from saferetry._typed.models import fields_of, is_instance, is_model, is_pydantic_model, is_secret
+from saferetry._typed.models import (
+    fields_of,
+    is_instance,
+    is_link,
+    is_model,
+    is_pydantic_model,
+    is_secret,
+)
 
 INT64_RANGE = range(-(2**63), 2**63)
 
@@ -55,7 +62,7 @@ def reduce(value: Any, *, normal: bool) -> Reduced | None:
         return Reduced("path", value.as_posix())
     if isinstance(value, dt.time | complex) or type(value).__module__ in _TEXT_MODULES:
         return Reduced(type(value).__name__, str(value))
-    if is_instance(value, "beanie", "Link"):
+    if is_link(value):
         return Reduced("link", value.ref)
     return None
 

@@ -126,6 +126,8 @@ class Adapter:
         return text, rebuilt
 
     def _as_json(self, value: object) -> object:
+        if type(value).__module__ == "ipaddress":  # unknown to Pydantic 2.11
+            return str(value)
         try:
             return self._to_json(value)
         except ValueError:

@@ -9,7 +9,7 @@ from typing import Any
 
 from bson import Int64
 
-from saferetry._typed.models import fields_of, is_model
+from saferetry._typed.models import fields_of, is_link, is_model
 from saferetry._typed.write_results import WRITE_RESULTS, arguments_of
 
 # A type checker accepts the first where the second is declared.
@@ -41,6 +41,8 @@ def is_faithful(original: Any, copy: Any, *, lenient: bool = False) -> bool:
     if isinstance(original, set | frozenset) and original == copy:
         copies = {item: item for item in copy}
         return all(is_faithful(item, copies[item], lenient=lenient) for item in original)
+    if has_same_type and is_link(original):
+        return bool(original.ref == copy.ref)
     if has_same_type and isinstance(original, WRITE_RESULTS):
         return is_faithful(arguments_of(original), arguments_of(copy))
     if has_same_type and isinstance(original, float | Decimal) and str(original) == str(copy):

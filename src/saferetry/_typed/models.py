@@ -34,6 +34,11 @@ def is_secret(value: object) -> bool:
     return is_instance(value, "pydantic.types", "Secret", "SecretStr", "SecretBytes")
 
 
+def is_link(value: object) -> bool:
+    """Return whether a value is Beanie's reference to a document that has not been fetched."""
+    return is_instance(value, "beanie", "Link")
+
+
 def fields_of(model: Any) -> dict[str, Any]:
     """Return all fields of a model, including those that its serializer or `==` leaves out."""
     if is_pydantic_model(model):

@@ -20,7 +20,7 @@ from zoneinfo import ZoneInfo
 import bson
 from bson import ObjectId
 
-from saferetry._typed.models import fields_of, is_instance, is_model, is_secret
+from saferetry._typed.models import fields_of, is_instance, is_link, is_model, is_secret
 from saferetry._typed.write_results import WRITE_RESULTS, arguments_of
 
 _JSON_SCALARS = frozenset({str, int, float, bool, type(None)})
@@ -65,6 +65,8 @@ def _encode(value: Any, fallback: Callable[[Any], object]) -> object:
         return _encode(value.value, fallback)
     if is_secret(value):
         return _encode(value.get_secret_value(), fallback)
+    if is_link(value):
+        return _encode(value.ref, fallback)
     if is_model(value):
         is_root = is_instance(value, "pydantic.root_model", "RootModel")
         return _encode(value.root if is_root else fields_of(value), fallback)
