@@ -23,6 +23,8 @@ nav:
       - retryable-writes.md
       - idempotent-handlers.md
       - types.md
+      - frameworks.md
+      - sessions.md
       - kafka.md
       - typed-messages.md
       - dead-letters.md

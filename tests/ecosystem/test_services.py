@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import datetime as dt
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
-from typing import Annotated, Any
+from collections.abc import Iterator
+from typing import Any
 
 import celery
-import fastapi
-import flask
-import httpx
 import pytest
 from apscheduler.events import EVENT_JOB_ERROR, EVENT_JOB_EXECUTED
 from apscheduler.jobstores.mongodb import MongoDBJobStore
@@ -32,70 +28,6 @@ def billing(shop: Shop) -> Iterator[App]:
     """An app whose client connects through the shop's proxy."""
     with MongoClient[Any](shop.uri) as client:
         yield App(random_name("billing"), client)
-
-
-def test_flask_returns_the_stored_result_for_a_repeated_request(shop: Shop, billing: App) -> None:
-    web = flask.Flask("shop")
-
-    @billing.once(key="request")
-    def place(request: str, item: str) -> str:
-        return str(
-            billing.client.get_default_database().orders.insert_one({"item": item}).inserted_id
-        )
-
-    @web.post("/orders")
-    def orders() -> dict[str, str]:
-        return {
-            "order": place(
-                f"alice/{flask.request.headers['Idempotency-Key']}",
-                flask.request.get_json()["item"],
-            )
-        }
-
-    shop.lose_replies()
-    browser = web.test_client()
-    responses = [
-        browser.post("/orders", json={"item": "book"}, headers={"Idempotency-Key": "k1"}).json
-        for _ in range(2)
-    ]
-    assert responses[0] == responses[1] == {"order": str(shop.db.orders.find_one({})["_id"])}
-    assert shop.replies_were_lost()
-    assert shop.orders("item") == ONE_ORDER
-
-
-async def test_fastapi_returns_the_stored_result_with_a_lifespan_client(shop: Shop) -> None:
-    billing = App(random_name("billing"))
-
-    @asynccontextmanager
-    async def lifespan(_web: fastapi.FastAPI) -> AsyncIterator[None]:
-        async with AsyncMongoClient[Any](shop.uri) as billing.client:
-            yield
-
-    web = fastapi.FastAPI(lifespan=lifespan)
-
-    @billing.once(key="request")
-    async def place(request: str, item: str) -> str:
-        return str(
-            (
-                await billing.client.get_default_database().orders.insert_one({"item": item})
-            ).inserted_id
-        )
-
-    @web.post("/orders/{item}")
-    async def orders(item: str, idempotency_key: Annotated[str, fastapi.Header()]) -> str:
-        return await place(f"alice/{idempotency_key}", item)
-
-    shop.lose_replies()
-    browser = httpx.AsyncClient(
-        transport=httpx.ASGITransport(web),
-        base_url="http://shop",
-        headers={"Idempotency-Key": "k1"},
-    )
-    async with web.router.lifespan_context(web), browser:
-        responses = [(await browser.post("/orders/book")).json() for _ in range(2)]
-    assert responses[0] == responses[1] == str(shop.db.orders.find_one({})["_id"])
-    assert shop.replies_were_lost()
-    assert shop.orders("item") == ONE_ORDER
 
 
 def test_celery_task_delivered_twice_takes_effect_once(shop: Shop, billing: App) -> None:

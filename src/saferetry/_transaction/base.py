@@ -22,8 +22,6 @@ from saferetry._transaction.scopes import active_scopes, started_here
 from saferetry._transaction.state import Lifecycle, State
 from saferetry.errors import RefusedInRecordError
 
-__all__ = ["HANDLER_HAS_ENDED", "Transaction", "TransactionProvider", "active_scopes"]
-
 _MAX_WAIT = 10  # retry budgets; two tasks that wait for each other would never end
 _COMMIT_POLL_INTERVAL = 0.001  # seconds
 

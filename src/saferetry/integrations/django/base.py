@@ -1,0 +1,73 @@
+"""The module in which Django looks for an engine's `DatabaseWrapper`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import Context
+from typing import Any
+
+from django_mongodb_backend import base
+from pymongo.database import Database
+
+from saferetry._driver.binding import transaction_for
+from saferetry.client import MongoClient
+
+
+class _Client(MongoClient[Any]):
+    """A client whose default database is Django's `NAME`, which the test runner changes."""
+
+    settings_dict: Mapping[str, Any]
+
+    def get_default_database(
+        self, default: str | None = None, *args: Any, **kwargs: Any
+    ) -> Database[Any]:
+        return self.get_database(self.settings_dict["NAME"] or default, *args, **kwargs)
+
+
+class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]  # untyped base
+    """One thread's connection."""
+
+    def shared_client(self) -> MongoClient[Any]:
+        """Return the client that all threads use for this alias, without connecting."""
+        return self.get_new_connection(self.get_connection_params())
+
+    def get_new_connection(self, conn_params: Mapping[str, Any]) -> MongoClient[Any]:
+        """Return the alias's client, which connects at its first operation."""
+        clients: dict[str, _Client] = self._connection_pools
+        if self.alias not in clients:
+            client = _Client(**{"connect": False, "driver": self._driver_info(), **conn_params})
+            client.settings_dict = self.settings_dict
+            clients.setdefault(self.alias, client)  # another thread may have been faster
+        return clients[self.alias]
+
+    def get_database_version(self) -> tuple[int, ...]:
+        """Ask outside any handler: Django does this lazily, and transactions do not allow it."""
+        return tuple(Context().run(super().get_database_version))
+
+    def on_commit(self, func: Callable[[], object], robust: bool = False) -> None:  # noqa: FBT001, FBT002
+        """Refuse a callback in a handler: it would run before the commit, and in each attempt."""
+        if transaction := transaction_for(self.shared_client()):
+            raise transaction.refuse("Django's on_commit", "call it after the handler has returned")
+        super().on_commit(func, robust)
+
+    def start_transaction_mongo(self) -> None:
+        """Begin the outermost `atomic` block."""
+        with self._ending_session_on_error():
+            super().start_transaction_mongo()
+
+    def commit_mongo(self) -> None:
+        """Commit the outermost `atomic` block."""
+        with self._ending_session_on_error():
+            super().commit_mongo()
+
+    @contextmanager
+    def _ending_session_on_error(self) -> Iterator[None]:
+        # The backend would keep the session, and run its next `atomic` without a transaction.
+        try:
+            yield
+        except BaseException:
+            self.run_on_commit.clear()
+            if self.session is not None:
+                self._end_session()
+            raise

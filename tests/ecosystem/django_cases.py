@@ -1,0 +1,89 @@
+"""Tests of the Django recipe, which `test_recipes.py` gives to Django's own test runner."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from unittest import mock
+
+import pytest
+from django.db import connection
+from django.db.backends.base.base import RAN_DB_VERSION_CHECK
+from django.test import SimpleTestCase
+from django_mongodb_backend import transaction
+from django_shop import Order, place, shop
+from pymongo.errors import AutoReconnect
+
+from saferetry.errors import RefusedInRecordError
+
+
+def items():
+    return sorted(Order.objects.values_list("item", flat=True))
+
+
+def create_and_roll_back():
+    with suppress(LookupError), transaction.atomic():
+        Order.objects.create(item="undone")
+        raise LookupError
+
+
+class RecipeTests(SimpleTestCase):
+    databases = "__all__"
+
+    def tearDown(self):
+        Order.objects.all().delete()
+
+    def test_a_repeated_request_gets_the_first_response(self):
+        """First in alphabetical order, and so the one whose commit replies are lost."""
+        first, second, reused = (
+            self.client.post(
+                "/customers/alice/orders", {"item": item}, headers={"Idempotency-Key": "k"}
+            )
+            for item in ("book", "book", "pen")
+        )
+        assert first.json() == second.json() == {"id": str(Order.objects.get().pk)}
+        assert reused.status_code == 422
+
+    def test_atomic_joins_and_rolls_back_its_part(self):
+        @shop.once(key="key")
+        def handle(key):
+            create_and_roll_back()
+            with transaction.atomic():
+                Order.objects.create(item=key)
+            assert items() == [key]
+            if key == "fails":
+                raise LookupError
+
+        with pytest.raises(LookupError):
+            handle("fails")
+        handle("kept")
+        handle("kept")
+        assert items() == ["kept"]
+
+    def test_atomic_around_a_handler_is_refused(self):
+        with transaction.atomic(), pytest.raises(RefusedInRecordError, match="before the call"):
+            place("bob", "k", "book")
+        assert items() == []
+
+    def test_atomic_still_rolls_back_after_a_failed_commit(self):
+        with pytest.raises(AutoReconnect), transaction.atomic():
+            connection.session.commit_transaction()
+            connection.session.commit_transaction = mock.Mock(side_effect=AutoReconnect)
+        create_and_roll_back()
+        assert items() == []
+
+    def test_first_connection_may_be_made_in_a_handler(self):
+        RAN_DB_VERSION_CHECK.clear()
+        with ThreadPoolExecutor() as pool:
+            pool.submit(place, "carol", "k", "book").result()
+        assert items() == ["book"]
+
+    def test_on_commit_is_refused_only_in_a_handler(self):
+        callback = mock.Mock()
+
+        def notify(key):
+            with transaction.atomic():
+                transaction.on_commit(callback)
+
+        with pytest.raises(RefusedInRecordError, match="on_commit"):
+            shop.once(key="key")(notify)("k")
+        notify("k")
+        callback.assert_called_once()

@@ -1,0 +1,132 @@
+"""Each recipe of docs/frameworks.md takes effect once despite lost replies and a repeat."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import celery
+import httpx
+import mongoengine
+import pytest
+from celery.contrib.testing.worker import start_worker
+from werkzeug.exceptions import NotFound
+
+from tests.ecosystem.conftest import Shop
+from tests.support import random_name
+from tests.support.driving import done
+from tests.test_docs import BLOCK, ROOT
+
+DOCUMENTED_URI = "mongodb://localhost:27017/shop?replicaSet=rs0"
+RECIPES = {
+    title: text for _, title, text in BLOCK.findall((ROOT / "docs/frameworks.md").read_text())
+}
+
+
+@pytest.fixture(autouse=True)
+def recipes(shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Make the recipes importable, and lose the replies to their first commit."""
+    for title, text in RECIPES.items():
+        source = text.replace(DOCUMENTED_URI, shop.uri)
+        source = source.replace('App("shop"', f'App("{random_name("shop")}"')
+        assert "localhost" not in source
+        (tmp_path / title).write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    shop.lose_replies()
+    yield
+    for title in RECIPES:
+        sys.modules.pop(Path(title).stem, None)
+
+
+def assert_one_order(shop: Shop, first_id: object, second_id: object) -> None:
+    (order,) = shop.db.orders.find()
+    assert str(first_id) == str(second_id) == str(order["_id"])
+    assert shop.replies_were_lost()
+
+
+async def check_endpoint(shop: Shop, browser: Any) -> None:
+    async def post(item: str, key: str = "k") -> httpx.Response:
+        url = "http://shop/customers/alice/orders"
+        return await done(browser.post(url, json={"item": item}, headers={"Idempotency-Key": key}))
+
+    first = await post("book")
+    second = await post("book")
+    assert (await post("pen")).status_code == 422
+    assert (await post("book", key="")).is_client_error
+    assert_one_order(shop, first.json()["id"], second.json()["id"])
+
+
+async def test_fastapi(shop: Shop) -> None:
+    app = importlib.import_module("fastapi_shop").app
+    browser = httpx.AsyncClient(transport=httpx.ASGITransport(app))
+    async with app.router.lifespan_context(app), browser:
+        await check_endpoint(shop, browser)
+
+
+async def test_flask_pymongo(shop: Shop) -> None:
+    recipe = importlib.import_module("flask_shop")
+    with recipe.mongo.cx, httpx.Client(transport=httpx.WSGITransport(recipe.app)) as browser:
+        await check_endpoint(shop, browser)
+        with pytest.raises(NotFound):
+            recipe.mongo.db.orders.find_one_or_404({"item": "pen"})
+
+
+def test_django(shop: Shop, tmp_path: Path) -> None:
+    """In a process of its own, because Django's settings are global."""
+    shutil.copy(Path(__file__).with_name("django_cases.py"), tmp_path)
+    process = subprocess.run(
+        [sys.executable, "-m", "django", "test", "--noinput", "django_cases"],
+        cwd=tmp_path,
+        env={**os.environ, "DJANGO_SETTINGS_MODULE": "settings"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert process.returncode == 0, process.stderr
+    assert shop.replies_were_lost()
+    assert shop.db.list_collection_names() == []  # the records went to the test database too
+
+
+async def test_beanie(shop: Shop) -> None:
+    recipe = importlib.import_module("beanie_shop")
+    await recipe.start()
+    async with recipe.shop.client:
+        first = await recipe.place("k", "book")
+        second = await recipe.place("k", "book")
+    assert_one_order(shop, first.id, second.id)
+
+
+@mock.patch.dict("mongoengine.base.common._document_registry")  # other tests have an `Order` too
+def test_mongoengine(shop: Shop) -> None:
+    recipe = importlib.import_module("mongoengine_shop")
+
+    @recipe.shop.once(key="key")
+    def add_and_count(key: str) -> int:
+        recipe.Order(item="pen").save()
+        return recipe.Order.objects.count()
+
+    try:
+        assert_one_order(shop, recipe.place("k", "book"), recipe.place("k", "book"))
+        assert add_and_count("k") == 2
+    finally:
+        mongoengine.disconnect()
+
+
+def test_celery(shop: Shop) -> None:
+    recipe = importlib.import_module("celery_shop")
+    queue = celery.Celery(broker="memory://", backend="cache+memory://", set_as_current=False)
+    order_ids = []
+    with closing(recipe.client), start_worker(queue, perform_ping_check=False):
+        for _ in range(2):
+            result = queue.tasks["celery_shop.place"].apply_async(["book"], task_id="k")
+            order_ids.append(result.get(timeout=60))
+            result.forget()
+    assert_one_order(shop, *order_ids)
