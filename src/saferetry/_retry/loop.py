@@ -238,15 +238,19 @@ class RetryLoop(CommandObserver):
             self._max_time_ms = limit_for(wait)
             command["maxTimeMS"] = self._max_time_ms
 
-    def _raise_wait(self, *, was_stopped: bool) -> None:
-        """Raise the socket wait, and with it the limit, for the resend of a timed-out write.
+    def _prepare_for_slow_write(self, *, was_stopped: bool) -> Steps[None]:
+        """Reap what may block a timed-out write, and raise its socket wait and so its limit.
 
-        A write that the server has stopped gets all the remaining time, but returns once when the
-        reaper may end an idle transaction that blocks it. Silence may mean a lost reply instead,
-        so then the wait only doubles.
+        A write that the server has stopped gets all the remaining time, but returns once when an
+        idle transaction may be reaped. The wait only doubles after silence, which may mean a lost
+        reply, and as long as the reaper has not had its turn.
         """
+        blocked_seconds = time.monotonic() - self._started
+        has_reaped = yield from reap_abandoned(self._operation.client, blocked_seconds)
+        if self._max_time_ms is None:
+            return
         wait = self._remaining
-        if not was_stopped:
+        if not (was_stopped and has_reaped):
             wait = min(wait, WAIT_GROWTH * self._raised_wait)
         elif (until_reap := self._started + MAX_IDLE_OTHER_APP - time.monotonic()) > 0:
             wait = min(wait, (until_reap + _REAP_MARGIN) / MAX_TIME_RATIO)
@@ -270,8 +274,8 @@ class RetryLoop(CommandObserver):
             mark_dirty(self._session)  # in case the backoff is interrupted
             yield bounded_sleep(backoff(self._failures, _INITIAL_BACKOFF, _MAX_BACKOFF))
             if (yield from self._wait_for_server(exc)):
-                if has_limit and isinstance(exc, NetworkTimeout) and not self._operation.is_read:
-                    self._raise_wait(was_stopped=was_stopped)
+                if isinstance(exc, NetworkTimeout) and not self._operation.is_read:
+                    yield from self._prepare_for_slow_write(was_stopped=was_stopped)
                 self._attempt.prepare_resend(exc)
                 return
         is_servers_answer = self._attempt.was_sent and not should_retry
@@ -284,17 +288,14 @@ class RetryLoop(CommandObserver):
             try:
                 with pymongo.timeout(max(min(self._remaining, _SELECTION_SLICE), 0.001)):
                     yield self._attempt.select_server
-                break
             except ServerSelectionTimeoutError:
                 if self._remaining <= 0:
                     return False
             except PyMongoError:  # the client was closed
                 return False
+            else:
+                return True
             yield bounded_sleep(_SELECTION_PAUSE)
-        if isinstance(exc, NetworkTimeout) and not self._operation.is_read:
-            # An abandoned transaction may hold the lock that this write needs.
-            yield from reap_abandoned(self._operation.client, time.monotonic() - self._started)
-        return True
 
     def _should_retry(self, exc: PyMongoError) -> bool:
         """Return whether another attempt is safe and may end differently."""

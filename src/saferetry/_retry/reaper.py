@@ -89,7 +89,7 @@ def may_be_reaped(idle_seconds: float, connection: Connection | None) -> bool:
 
 def reap_abandoned(
     client: AnyClient, blocked_seconds: float, own_tag: TransactionTag | None = None
-) -> Steps[None]:
+) -> Steps[bool]:
     """Kill the tagged transactions that have lost their connection or are idle for too long.
 
     This covers the client's own database user, and so needs no privilege. On a sharded cluster it
@@ -100,12 +100,17 @@ def reap_abandoned(
         client: the client whose operation is blocked.
         blocked_seconds: for how long it has been blocked.
         own_tag: the tag of the blocked transaction, if the operation is in one.
+
+    Returns:
+        Whether all servers were searched.
     """
     state = state_of(client)
     if time.monotonic() - state.last_reap < _REAP_INTERVAL:
-        return
+        return False
     state.last_reap = time.monotonic()
-    for address in mongos_addresses(client) or (None,):
+    addresses = mongos_addresses(client) or (None,)
+    searched = 0
+    for address in addresses:
         with suppress(PyMongoError), independent_timeout(_REAP_TIMEOUT):
             reply = yield from admin_command(client, _FIND_IDLE_TRANSACTIONS, address)
             listed = {
@@ -123,6 +128,8 @@ def reap_abandoned(
                 sessions = [{"id": session} for session, _ in abandoned]
                 yield from admin_command(client, {"killSessions": sessions}, address)
             state.reaped[address] = reaped | abandoned
+            searched += 1
+    return searched == len(addresses)
 
 
 def _is_abandoned(
