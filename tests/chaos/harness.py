@@ -156,6 +156,9 @@ class Harness:
         return [self.workload.assignment(name) for name in self.fleet.members if name != without]
 
     def _strike(self, fault: Fault) -> Strike:
+        # Strike at full flow, a tenth of the way into the fault's share of the messages.
+        goal = 0.9 * self.traffic.processed.total() + 0.1 * self.traffic.quota
+        self.wait_until(lambda: self.traffic.processed.total() >= goal, "the next fault")
         self.traffic.longest_pause = 0.0
         processed_before = self.traffic.processed.total()
         started_at = time.monotonic()

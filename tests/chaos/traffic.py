@@ -12,6 +12,7 @@ from contextlib import contextmanager, suppress
 from confluent_kafka import KafkaError, Message, Producer
 from pymongo.errors import PyMongoError
 
+_LOW_BACKLOG = 3  # messages in a partition
 # All durations are in seconds.
 _TICK = 0.1
 _SPREAD = 5.0  # about two thirds of a quota are produced within this time
@@ -56,7 +57,7 @@ class Traffic:
 
     @contextmanager
     def flowing(self) -> Iterator[None]:
-        """Produce in the background. On exit, produce what remains of the quota."""
+        """Produce in the background, within `watched`. On exit, produce the rest of the quota."""
         with _repeating(self._produce_some):
             yield
         self._produce(self.quota - self._sent)
@@ -74,7 +75,11 @@ class Traffic:
         return Counter(number % self._partitions for number in range(self._sent))
 
     def _produce_some(self) -> None:
-        self._produce(max(self._partitions, round((self.quota - self._sent) * _TICK / _SPREAD)))
+        count = round((self.quota - self._sent) * _TICK / _SPREAD)
+        # A fixed minimum rate could be more than a busy machine can process.
+        if any(self.produced[each] - self.processed[each] < _LOW_BACKLOG for each in self.produced):
+            count = max(count, self._partitions)
+        self._produce(count)
         self._producer.poll(0)
 
     def _produce(self, count: int) -> None:

@@ -103,7 +103,7 @@ def test_rolling_migration_and_rollback_skip_and_repeat_nothing(open_shop, old, 
 
     traffic = Traffic(shop.kafka.address, shop.name, PARTITIONS, progress)
     with ExitStack() as stack:
-        with traffic.flowing():
+        with traffic.watched(), traffic.flowing():
             start(plain_member, "old", old)
             start(saferetry_member, "rolled back", new)
             stop("rolled back")
