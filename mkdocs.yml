@@ -26,6 +26,7 @@ nav:
       - frameworks.md
       - sessions.md
       - kafka.md
+      - kafka-deployment.md
       - typed-messages.md
       - dead-letters.md
       - deadlines.md
