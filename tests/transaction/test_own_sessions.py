@@ -217,3 +217,27 @@ async def test_thread_without_the_context_joins_through_the_transaction(service)
     handle("k")
     handle("k")
     assert (service.stored("n"), service.runs) == ([1], 1)
+
+
+async def test_other_kinds_of_operation_join_and_an_older_cursor_continues(service):
+    service.plain_db.old.insert_many([{} for _ in range(5)])
+    collection = service.db.c
+
+    @service.once()
+    async def handle(key):
+        assert len(await done(older.to_list())) == 4
+        await done(collection.create_index("n", session=session))
+        await insert(service, 1, session)
+        async with entered(service.db.old.find(session=session, batch_size=2)) as unfinished:
+            await done(unfinished.next())
+        await done(collection.update_many({}, {"$inc": {"n": 1}}, session=session))
+        await done(collection.find_one_and_update({}, {"$inc": {"n": 1}}, session=session))
+        assert await done(collection.distinct("n", session=session)) == [2]
+        raise LookupError
+
+    async with entered(service.client.start_session()) as session:
+        older = service.db.old.find(session=session, batch_size=2)
+        await done(older.next())
+        with pytest.raises(LookupError):
+            await done(handle("k"))
+    assert service.stored() == []

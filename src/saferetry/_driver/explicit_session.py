@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Any, cast
+from typing import Any, Self, cast
 
 from saferetry._driver.backend import backend_of, is_async
 from saferetry._driver.binding import (
@@ -40,6 +40,9 @@ class ExplicitSession:
         super().__init__(*args)
         # PyMongo forbids the concurrent use of a session, but does not prevent it.
         self._observers: dict[object, CommandObserver] = {}
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self  # as a handler's argument, it is the same session in every attempt
 
     @property
     def observer(self) -> CommandObserver | None:
