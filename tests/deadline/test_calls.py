@@ -105,6 +105,7 @@ async def test_handler_that_overruns_is_not_interrupted_and_releases_its_locks(
 
     with expires():
         await done(handle("k"))
+    recover(service)
     assert service.log.names()[-1] in ("abortTransaction", "killSessions")
     assert (service.runs, service.stored()) == (1, [])
 

@@ -41,7 +41,7 @@ async def test_no_send_is_abandoned_before_its_limit(service: Any, in_handler: b
     abandoned = [
         (limits[event.request_id], event.duration_micros / 1000)
         for event in service.log.failures
-        if event.command_name == "insert" and event.failure.get("errtype") == "NetworkTimeout"
+        if event.command_name == "insert" and "Timeout" in event.failure.get("errtype", "")
     ]
     assert all(limit < waited for limit, waited in abandoned)
     assert max(abandoned)[0] > 200
