@@ -43,6 +43,7 @@ class KafkaConfig:
     Attributes:
         app: The app's name, which is also its consumer group.
         settings: The user's librdkafka settings, with `group.id` filled in.
+        uses_classic_protocol: False for the group protocol of KIP-848.
         offset_reset: `auto.offset.reset`, without its synonyms.
         max_poll_interval: `max.poll.interval.ms`, in seconds.
 
@@ -70,13 +71,14 @@ class KafkaConfig:
 
         self.app = app
         self.settings = settings
+        self.uses_classic_protocol = str(settings.get("group.protocol")).lower() != "consumer"
         self.offset_reset = _OFFSET_RESETS[reset]
         self.max_poll_interval = int(cast("int | str", interval_ms)) / 1000
 
     def for_consumer(self) -> dict[str, object]:
         """Return the settings of the group consumer."""
         settings = {**self.settings, **_CONSUMER_OVERRIDES}
-        if str(settings.get("group.protocol")).lower() != "consumer":
+        if self.uses_classic_protocol:
             settings.update(_CLASSIC_PROTOCOL_OVERRIDES)
         return settings
 

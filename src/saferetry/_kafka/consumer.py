@@ -22,7 +22,7 @@ from saferetry._kafka.cluster import Cluster, describe_cluster, log_ranges
 from saferetry._kafka.commits import Committer
 from saferetry._kafka.config import KafkaConfig, with_callback
 from saferetry._kafka.dead_letters import DeadLetterProducer
-from saferetry._kafka.fetcher import Fetcher, Rejection, assign_paused
+from saferetry._kafka.fetcher import Fetcher, Rejection, assign_paused, reassign
 from saferetry._kafka.membership import Membership
 from saferetry._kafka.messages import offset_of, topic_partition_of
 from saferetry._kafka.offsets import OffsetMovedError, OffsetStore
@@ -247,9 +247,7 @@ class GroupConsumer:
             if fetcher is not None:
                 fetcher.reject(Rejection.parse(message.offset(), error.str()))
             if fetcher is not None or topic_partition in self._waiting:
-                # librdkafka refuses to seek after this error, so reassign the partition.
-                self._consumer.incremental_unassign([topic_partition])
-                assign_paused(self._consumer, [topic_partition])
+                reassign(self._consumer, topic_partition)
         elif not is_transient_kafka_error(error):
             raise self._permanent_error(error, message.topic()) from KafkaException(error)
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import logging
 import re
+import time
+from contextlib import suppress
 from dataclasses import dataclass
 
 from confluent_kafka import Consumer, KafkaException, Message, TopicPartition
@@ -19,6 +21,7 @@ from saferetry._kafka.partition import Partition
 from saferetry.errors import SafeRetryError
 
 _NO_EPOCH = -1
+_REASSIGN_AFTER = 10.0  # seconds of refused seeks
 # librdkafka gives the offset at which two logs diverge only in the text of its error.
 _DIVERGENCE = re.compile(r"broker end offset is (\d+)")
 
@@ -33,6 +36,12 @@ def assign_paused(consumer: Consumer, partitions: list[TopicPartition]) -> None:
     consumer.incremental_assign(placeholders)
     # The first call has no effect on partitions that librdkafka did not know yet.
     consumer.pause(placeholders)
+
+
+def reassign(consumer: Consumer, partition: TopicPartition) -> None:
+    """Revive a partition in which librdkafka refuses to seek, as after a rejected position."""
+    consumer.incremental_unassign([partition])
+    assign_paused(consumer, [partition])
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +81,7 @@ class Fetcher:
         self._consumer = consumer
         self._pool = pool
         self._store = partition.store
+        self._seek_refused_at: float | None = None
         self._move_to_stored_offset()
 
     @property
@@ -95,9 +105,14 @@ class Fetcher:
         try:
             self._consumer.seek(target)
         except KafkaException:
-            return  # librdkafka has not put the assignment into effect yet
+            self._on_seek_refused()
+            return
+        self._seek_refused_at = None
         self._consumer.resume([self.topic_partition])
         self.is_fetching = True
+        # Unlike `resume`, a seek wakes librdkafka's fetching thread, which saves up to a second.
+        with suppress(KafkaException):
+            self._consumer.seek(target)
 
     def suspend(self) -> None:
         """Stop fetching. What has not been buffered will be fetched again."""
@@ -156,6 +171,15 @@ class Fetcher:
         else:
             raise self._truncation_error(rejection, log)
         return True
+
+    def _on_seek_refused(self) -> None:
+        """Wait for the assignment to take effect, unless a pause has swallowed a rejection."""
+        now = time.monotonic()
+        if self._seek_refused_at is None:
+            self._seek_refused_at = now
+        elif now - self._seek_refused_at > _REASSIGN_AFTER:
+            self._seek_refused_at = None
+            reassign(self._consumer, self.topic_partition)
 
     def _move_to_stored_offset(self) -> None:
         self._stored = self._store.loaded_position

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Callable, Mapping
 from typing import cast
 
@@ -13,6 +14,7 @@ _INTERVAL_SETTING = "statistics.interval.ms"
 _INTERVAL_MS = 1_000
 _GROUP_FIELD = '"cgrp":'
 _REBALANCE_GRACE = 30.0  # seconds for which a rebalance is routine
+_SPARE_AFTER = 6.0  # seconds; longer than the default heartbeat interval of KIP-848
 
 
 class Membership:
@@ -23,6 +25,7 @@ class Membership:
         self._probe = probe
         self._has_assignment = False
         self._state: tuple[str, str] | None = None
+        self._state_since = time.monotonic()
         self._user_callback = cast("Callable[[str], None] | None", config.settings.get("stats_cb"))
         self._user_interval_ms = int(cast("int | str", config.settings.get(_INTERVAL_SETTING, 0)))
         self._interval_ms = min(self._user_interval_ms or _INTERVAL_MS, _INTERVAL_MS)
@@ -36,6 +39,9 @@ class Membership:
     @property
     def is_settled(self) -> bool:
         """Whether the consumer has its assignment, which may be empty, and is not rebalancing."""
+        if not self._config.uses_classic_protocol and self._state == ("up", "init"):
+            # librdkafka reports no empty assignment under KIP-848: a spare member stays in "init".
+            return time.monotonic() - self._state_since > _SPARE_AFTER
         return self._has_assignment and self._state in (None, ("up", "steady"))
 
     def on_assigned(self) -> None:
@@ -63,7 +69,10 @@ class Membership:
         _, found, rest = statistics.rpartition(_GROUP_FIELD)
         if found:
             group, _ = json.JSONDecoder().raw_decode(rest.lstrip())
-            self._state = (group["state"], group["join_state"])
+            state = (group["state"], group["join_state"])
+            if state != self._state:
+                self._state = state
+                self._state_since = time.monotonic()
 
         self._unreported_ms += self._interval_ms
         if self._user_callback is not None and 0 < self._user_interval_ms <= self._unreported_ms:
