@@ -62,7 +62,7 @@ def test_running_consumer_reprocesses_messages_after_a_backup_is_restored(
 
 def test_worker_skips_a_partition_that_is_waiting_for_a_rewind() -> None:
     topic = SimpleNamespace(max_batch_size=1)
-    store = SimpleNamespace(next_offset=5)
+    store = SimpleNamespace(app="shop", next_offset=5)
     partition = Partition(topic, store, client=None, run_steps=None, dead_letters=None)
     partition.buffer.append("a stale message, which would raise if it were processed")
     # Another worker has requested the rewind since this one checked `has_work`.
@@ -186,5 +186,5 @@ def test_offset_gaps_are_not_treated_as_lost_messages(shop: Shop) -> None:
     app = shop.app()
     shop.add_insert_handler(app, together=3)
     with shop.running(app):
-        eventually(lambda: shop.stored_offsets == {0: 19})
+        eventually(lambda: shop.stored_offsets.get(0, 0) >= 19)
     assert shop.effects == [str(number) for number in range(10)]

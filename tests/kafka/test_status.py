@@ -47,6 +47,7 @@ def test_status_follows_a_run_from_its_start_to_its_failure(shop: Shop) -> None:
         assert eventually(app.status, TIMEOUT).live
 
 
+@pytest.mark.apache_kafka
 def test_app_is_live_but_not_ready_while_the_broker_is_down(
     open_shop: Callable[..., Shop], own_kafka: Broker, kinds: list[str]
 ) -> None:
