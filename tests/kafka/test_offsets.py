@@ -36,7 +36,7 @@ def restore(shop: Shop, snapshot: dict[str, list[Any]]) -> None:
 
 
 # With the small buffer, fetching is paused when the backup is restored.
-@pytest.mark.parametrize(("together", "buffer_size"), [(1, 1_000), (20, 1_000), (1, 10)])
+@pytest.mark.parametrize(("together", "buffer_size"), [(1, 1_000), (20, 1_000), (1, 50)])
 def test_running_consumer_reprocesses_messages_after_a_backup_is_restored(
     shop: Shop,
     caplog: pytest.LogCaptureFixture,
@@ -124,7 +124,7 @@ def test_rest_of_a_batch_is_processed_when_a_concurrent_consumer_took_its_first_
                 pool.submit(process_first_message, database).result()
 
     shop.consume(app)
-    assert shop.effects == [str(number) for number in range(1, 10)]
+    assert shop.effects == [str(number) for number in range(1, 50)]
 
 
 def test_batch_is_discarded_when_a_concurrent_consumer_has_processed_it(
