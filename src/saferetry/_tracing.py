@@ -45,6 +45,15 @@ class Tracer:
             links=[self._trace.Link(span.get_span_context()) for span in links],
         )
 
+    def with_current_context(
+        self, headers: Iterable[tuple[str, bytes | None]] = ()
+    ) -> list[tuple[str, bytes | None]]:
+        """Return the headers with the current trace context, which replaces a forwarded one."""
+        carrier: dict[str, str] = {}
+        self._propagate.inject(carrier)
+        kept = [(name, value) for name, value in headers if name not in carrier]
+        return kept + [(name, value.encode()) for name, value in carrier.items()]
+
     def activate(self, span: Span) -> AbstractContextManager[Span]:
         """Make a span the parent of those that are started within the block."""
         return self._trace.use_span(span, record_exception=False, set_status_on_exception=False)

@@ -26,6 +26,8 @@ from saferetry._kafka import lag
 from saferetry._kafka.decoding import Decoder
 from saferetry._kafka.stubs import is_stub
 from saferetry._kafka.topic import Topic
+from saferetry._outbox.messages import GivenHeaders, Payload, new_message
+from saferetry._outbox.store import OutboxStore
 from saferetry._retry.client_state import state_of
 from saferetry._status import Probe, Probes, Status
 from saferetry._validation import extra, is_positive_int, require
@@ -80,6 +82,7 @@ class App:
         self._runners: list[Runner] = []
         self._probes = Probes(name)
         self._store: RecordStore | None = None
+        self._outbox: OutboxStore  # set together with `_store`
         # Where handler names must be unique: in this app, until it has a database.
         self._name_scope = uuid.uuid4().hex
         if client is not None:
@@ -109,6 +112,7 @@ class App:
             handler.check_client(client)
             handler.naming.claim(self.name, name_scope)
         self._name_scope = name_scope
+        self._outbox = OutboxStore(self.name, client, database)
         self._store = FormerKeyStore(client, database)
         install_binding()
 
@@ -254,6 +258,28 @@ class App:
 
         return decorate
 
+    def publish(
+        self, topic: str, value: Payload, *, key: Payload = None, headers: GivenHeaders = None
+    ) -> None:
+        """Send a Kafka message if the running handler commits. It does no I/O and is not awaited.
+
+        The message is stored in the handler's transaction, and `run` relays it.
+
+        Args:
+            topic: the topic's name.
+            value: bytes, a string, which is sent as UTF-8, or None for a tombstone.
+            key: messages of one topic and key keep their order.
+            headers: a mapping or pairs. The header `saferetry-id` is added.
+
+        Raises:
+            TypeError: the value, the key or a header is not bytes, a string or None.
+            ValueError: the topic's name is illegal, or the message exceeds 990,000 bytes.
+            RefusedInRecordError: it is called outside a handler's transaction.
+        """
+        outbox = self._require_outbox()
+        outbox.stage(new_message(topic, value, key, headers), "app.publish")
+        outbox.has_messages = True
+
     def run(self, kafka: str | Mapping[str, Any], *, workers: int = 1) -> None:
         """Consume the app's topics until SIGTERM, SIGINT or `stop`.
 
@@ -360,6 +386,10 @@ class App:
 
     def _got_stub(self, handler: Handler, arguments: Mapping[str, object]) -> bool:
         return any(topic.handler is handler for topic in self._topics) and is_stub(arguments)
+
+    def _require_outbox(self) -> OutboxStore:
+        self._require_store()
+        return self._outbox
 
     def _require_store(self) -> RecordStore:
         if self._store is None:

@@ -25,6 +25,8 @@ Kind = Literal[
     "done",
     "failed",
     "paused",
+    "blocked",
+    "parked",
     "unready",
     "stopped",
 ]
@@ -47,7 +49,8 @@ class Event:
         kind: for an operation, "resent" (retried after PyMongo gave up), "gave_up" or "refused"
             (an unsafe application retry). For a handler, "again" (another attempt), "skipped"
             (completed earlier), "done" or "failed". For Kafka, "paused" (a partition backs off),
-            "unready" (see `App.status`) or "stopped" (the consumer ended with an error).
+            "unready" (see `App.status`) or "stopped" (`App.run` ended with an error). For the
+            outbox, "blocked" (a topic's messages wait) or "parked" (a call is no longer retried).
         app: the app's name, or None outside a handler.
         handler: the handler's name, or outside a handler the operation's, such as "insert".
         seconds: the time since the operation or the handler's call began.

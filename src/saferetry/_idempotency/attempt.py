@@ -10,7 +10,9 @@ from pymongo.errors import ConnectionFailure, OperationFailure, PyMongoError
 from saferetry._driver.backend import backend_of
 from saferetry._driver.types import AnyClient
 from saferetry._error_codes import (
+    TRANSACTION_LIMITS,
     UNKNOWN_COMMIT_LABEL,
+    code_of,
     has_label,
     is_backpressure,
     is_infrastructure,
@@ -135,7 +137,8 @@ class Attempt:
         transaction = self._transaction
         identity = self._work.identity
         result, stored = prepare_result(identity, returned, self._client)
-        wrote = transaction.write_count(identity.digest) > 0
+        transaction.staged.close()
+        wrote = transaction.write_count(identity.digest) > 0 or bool(transaction.staged)
         try:
             # A handler that changed nothing may have seen the effects of a call with the same key.
             only_read = transaction.has_statements and not wrote
@@ -145,11 +148,15 @@ class Attempt:
                 yield from self._store.save(identity, stored, transaction.session)
             elif not transaction.sent_write:
                 return Committed(None)
+            if transaction.staged:
+                yield from transaction.staged.write(transaction.session)
         except AlreadyCompletedError as exc:
             return Retry(exc)
         except PyMongoError as exc:
             if is_infrastructure(exc):
                 return _outcome_of_outage(exc)
+            if transaction.staged and code_of(exc) in TRANSACTION_LIMITS:
+                return Failed(exc)
             raise  # an oversized record is not the handler's failure
         yield from transaction.join()
         return (yield from self._commit(result))

@@ -53,6 +53,7 @@ def needs_record(
     return (
         returned is not None
         or transaction.write_count(scope) > 0
+        or transaction.staged.count(scope) > 0
         or (identity.is_message and transaction.sent_write)
     )
 

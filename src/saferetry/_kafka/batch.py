@@ -20,6 +20,7 @@ from saferetry._kafka.messages import offset_of
 from saferetry._kafka.spans import AttemptSpans
 from saferetry._steps import Steps
 from saferetry._transaction.base import Transaction
+from saferetry._transaction.scopes import started_here
 from saferetry.errors import ConfigurationError
 
 # Seconds after which a batch takes no further message, because its transaction holds locks.
@@ -131,6 +132,11 @@ class MessageBatch:
                 break
 
         transaction = current_transaction.get()
-        if isinstance(transaction, Transaction) and transaction.sent_write:
-            return self.next_offset
-        return None
+        if not isinstance(transaction, Transaction):
+            return None
+        if not transaction.sent_write:
+            # A task that the handler did not wait for may be the first to write or publish.
+            if not transaction.inner_savepoints & started_here.get():
+                yield from transaction.join()
+            transaction.staged.close()
+        return self.next_offset if transaction.sent_write else None

@@ -14,11 +14,12 @@ from pymongo.write_concern import WriteConcern
 
 from saferetry._deadline import sleep_or_expire
 from saferetry._driver.binding import AmbientTransaction, attach_transaction
-from saferetry._driver.types import AnySession
+from saferetry._driver.types import AnySession, Document
 from saferetry._steps import Sleep, Steps, backoff
 from saferetry._transaction.budget import RetryBudget
 from saferetry._transaction.inner import SavepointTransaction
 from saferetry._transaction.scopes import active_scopes, started_here
+from saferetry._transaction.staging import Destination, StagedDocuments
 from saferetry._transaction.state import Lifecycle, State
 from saferetry.errors import RefusedInRecordError
 
@@ -43,6 +44,7 @@ class Transaction(AmbientTransaction, ABC):
         nested_calls: the digests of the nested idempotent calls that are running.
         inner_savepoints: one for each open transaction that the handler's code has started.
         joined_sessions: the application's sessions whose operations have joined.
+        staged: the documents to insert once the handler has returned.
     """
 
     def __init__(self, session: AnySession, budget: RetryBudget) -> None:
@@ -53,6 +55,7 @@ class Transaction(AmbientTransaction, ABC):
         self.nested_calls: set[str] = set()
         self.inner_savepoints: set[object] = set()
         self.joined_sessions: set[AnySession] = set()
+        self.staged = StagedDocuments()
         self._turn_lock = threading.RLock()
         attach_transaction(session, self)
 
@@ -104,6 +107,22 @@ class Transaction(AmbientTransaction, ABC):
         error = RefusedInRecordError(f"{what} cannot be part of a handler's transaction: {remedy}")
         self.lifecycle.doom(error, retry=False)
         return error
+
+    def stage(self, destination: Destination, document: Document) -> None:
+        """Have a document inserted before the commit, unless its scope is rolled back.
+
+        It has no session, and so belongs to every inner transaction that the caller has open.
+
+        Raises:
+            RefusedInRecordError: the handler or the nested call has ended.
+        """
+        scopes = active_scopes.get() | (self.inner_savepoints & started_here.get())
+        is_open = not self.has_ended and self.session_for(self.session.client) is not None
+        if not (is_open and self.staged.add(destination, document, scopes)):
+            raise RefusedInRecordError(
+                "the handler that this message or call belongs to has ended, failed or is in "
+                "another process, so nothing will be sent: let it wait for its tasks"
+            )
 
     def begin_inner(
         self,
@@ -189,6 +208,7 @@ class Transaction(AmbientTransaction, ABC):
             yield savepoint
             self.drop_unfinished(enclosing, failed=False)
         except BaseException as exc:
+            self.staged.discard(savepoint)
             self.roll_back_to(savepoint, exc)
             self.drop_unfinished(enclosing, failed=True)
             raise

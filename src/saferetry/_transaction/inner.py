@@ -61,6 +61,7 @@ class SavepointTransaction(InnerTransaction):
     def abort(self) -> None:
         """Undo its writes."""
         if self.is_open:
+            self.outer.staged.discard(self._savepoint)
             self.outer.roll_back_to(self._savepoint, InvalidOperation(_CANNOT_ROLL_BACK))
         self._close()
 

@@ -70,8 +70,8 @@ class ServerTransaction(Transaction, StatementExecutor):
 
     @property
     def sent_write(self) -> bool:
-        """Whether a write was sent, whatever its reply said."""
-        return self._log.sent_write
+        """Whether a write is staged or was sent, whatever its reply said."""
+        return self._log.sent_write or bool(self.staged)
 
     def start(self) -> Steps[None]:
         """Begin the transaction in the driver; the first statement starts it on the server."""

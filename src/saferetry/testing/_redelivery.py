@@ -85,7 +85,9 @@ class _Observer:
         ) -> Steps[None]:
             transaction = transaction_of(session)
             if isinstance(transaction, Transaction) and not transaction.nested_calls:
-                self.write_counts.append(transaction.write_count(identity.digest))
+                scope = identity.digest
+                count = transaction.write_count(scope) + transaction.staged.count(scope)
+                self.write_counts.append(count)
                 if len(self.write_counts) == 1:
                     raise _Crash
             return save(store, identity, result, session)

@@ -1,0 +1,135 @@
+"""The messages and calls that are still to be delivered, in the collection `saferetry_outbox`.
+
+app:   the app's name
+id:    a random UUID as text: the header `saferetry-id`, or a call's idempotency key
+ts:    the server's logical time at the insert, which orders the messages
+error: the name of the latest error, but never its text
+
+A message has `topic`, `key`, `value` and `headers`, a list of [name, value]. A call has:
+
+call:         the function's name
+args, kwargs: the arguments in BSON's types
+typed:        [position or name, exact form] for each argument whose annotation needs one
+trace:        the trace context, in the form of headers
+attempts:     how often it has been claimed
+first:        when it was first claimed
+due:          when it may be claimed; a parked call has `parked` instead
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import time
+import uuid
+from collections.abc import Sequence
+
+from bson import ObjectId, Timestamp
+from pymongo import IndexModel
+from pymongo.read_concern import ReadConcern
+from pymongo.read_preferences import ReadPreference
+from pymongo.write_concern import WriteConcern
+
+from saferetry._driver.binding import current_transaction
+from saferetry._driver.types import AnyClient, AnySession, Document, in_session
+from saferetry._retry.client_state import state_of
+from saferetry._serialization import codec_of
+from saferetry._steps import Steps
+from saferetry._transaction.base import Transaction
+from saferetry._transaction.staging import Destination
+from saferetry.errors import RefusedInRecordError
+
+COLLECTION = "saferetry_outbox"
+
+_INDEXES = (
+    IndexModel(["app", "topic", "ts"]),
+    IndexModel(["app", "due"], partialFilterExpression={"due": {"$exists": True}}),
+)
+_SERVER_TIME = Timestamp(0, 0)  # the server replaces it with its logical clock
+
+
+class OutboxStore(Destination):
+    """One app's part of the outbox. Thread-safe.
+
+    Attributes:
+        app: the app's name.
+        client: the app's client.
+        database: the name of the database.
+        collection: reads from the primary, and reads and writes with majority concern.
+        has_messages: whether this process knows that the app publishes.
+    """
+
+    def __init__(self, app: str, client: AnyClient, database: str) -> None:
+        self.app = app
+        self.client = client
+        self.database = database
+        self.collection = client[database].get_collection(
+            COLLECTION,
+            codec_options=codec_of(client),
+            read_concern=ReadConcern("majority"),
+            read_preference=ReadPreference.PRIMARY,
+            write_concern=WriteConcern("majority"),
+        )
+        self.has_messages = False
+        self._is_prepared = False
+
+    def stage(self, item: Document, caller: str) -> None:
+        """Add a message or a call to the running handler's transaction, without any I/O.
+
+        Args:
+            item: the fields of the message or call.
+            caller: what the user has called, for the error message.
+
+        Raises:
+            RefusedInRecordError: no handler is running here on the app's client.
+        """
+        transaction = current_transaction.get()
+        if not isinstance(transaction, Transaction):
+            raise RefusedInRecordError(
+                f"{caller} needs a handler's transaction: call it inside a function with @app.once "
+                "or @app.topic (not transaction=False). Pass the handler's context to threads: "
+                "asyncio.to_thread(f), pool.submit(copy_context().run, f)"
+            )
+        if transaction.session.client is not self.client:
+            raise transaction.refuse(
+                f"{caller} of an app with another client", "use the handler's own app"
+            )
+        transaction.stage(self, item)
+
+    def prepare(self, session: AnySession | None = None) -> Steps[None]:
+        """Create the collection and its indexes once.
+
+        Args:
+            session: that of a handler's transaction, which then makes way for the index build.
+        """
+        if self._is_prepared:
+            return
+        indexes = yield lambda: self.collection.index_information(**in_session(session))
+        existing = [dict(index["key"]) for index in indexes.values()]
+        if missing := [index for index in _INDEXES if index.document["key"] not in existing]:
+            yield lambda: self.collection.create_indexes(missing, **in_session(session))
+        self._is_prepared = True
+
+    def insert(self, items: Sequence[Document], session: AnySession) -> Steps[None]:
+        """Insert the staged items as the last statement of the session's transaction.
+
+        The transaction holds all its locks by now, so that conflicting ones get their timestamps
+        in commit order.
+        """
+        now = time.time()
+        timestamp = Timestamp(int(now), 0) if state_of(self.client).memory_server else _SERVER_TIME
+        if session.operation_time is not None:  # a fast clock here must not delay a call
+            now = min(now, session.operation_time.time)
+        schedule = {"attempts": 0, "due": dt.datetime.fromtimestamp(now, dt.UTC)}
+        documents = [
+            {
+                "_id": ObjectId(),
+                "ts": timestamp,
+                "app": self.app,
+                "id": str(uuid.uuid4()),
+                **item,
+                **(schedule if "call" in item else {}),
+            }
+            for item in items
+        ]
+        yield from self.prepare(session)
+        yield lambda: self.collection.insert_many(documents, **in_session(session))
