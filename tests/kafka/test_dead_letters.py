@@ -8,6 +8,8 @@ import time
 import pytest
 from confluent_kafka import Producer, TopicPartition
 
+from saferetry._kafka.streak import FailureStreak
+from saferetry._steps import run as run_steps
 from saferetry.errors import SafeRetryError
 from tests.kafka.test_failures import add_failing_handler
 from tests.support import eventually
@@ -134,16 +136,17 @@ def test_failure_is_logged_with_position_and_frames_but_no_data(shop, caplog):
     assert "secret" not in caplog.text
 
 
-def test_successes_end_a_streak_that_another_consumer_has_counted(shop):
-    app = shop.app()
-    shop.add_insert_handler(app)
-    streak = {"_id": {"app": shop.name, "topic": shop.name}}
+def test_healthy_consumer_does_not_end_the_streak_of_a_broken_one(admin, database_name):
+    def start_consumer():
+        return FailureStreak(admin[database_name].saferetry_progress, "app", "topic")
 
-    def is_reset_after_a_message():
-        shop.produce(["good"])
-        return shop.db.saferetry_progress.find_one(streak)["row"] == 0
+    broken = start_consumer()
+    for failures in (1, 2, 3):
+        healthy = start_consumer()
+        run_steps(healthy.reset())
+        assert run_steps(broken.increment()) == failures
 
-    with shop.running(app):
-        for _ in range(2):
-            shop.db.saferetry_progress.update_one(streak, {"$set": {"row": 9}}, upsert=True)
-            eventually(is_reset_after_a_message, 30)
+    run_steps(healthy.reset())
+    assert run_steps(start_consumer().increment()) == 2
+    run_steps(broken.reset())
+    assert run_steps(broken.increment()) == 1

@@ -7,7 +7,6 @@ It is stored next to the offsets, in `saferetry_progress`:
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 
 from pymongo import ReturnDocument
@@ -15,17 +14,19 @@ from pymongo import ReturnDocument
 from saferetry._driver.types import AnyCollection
 from saferetry._steps import Steps
 
-# Other consumers extend the streak unnoticed, but a write for each success would halve throughput.
-_RESET_INTERVAL = 1.0  # seconds
-
 
 class FailureStreak:
-    """Counts a topic's consecutive failed messages across partitions, consumers and restarts."""
+    """Counts a topic's consecutive failed messages across partitions, consumers and restarts.
+
+    A success resets the stored count only if it is this consumer's first, or follows a failure of
+    its own. Otherwise healthy consumers would keep a broken deployment beside them running.
+    """
 
     def __init__(self, collection: AnyCollection, app: str, topic: str) -> None:
         self._collection = collection
         self._id = {"app": app, "topic": topic}
-        self._reset_due_at = 0.0
+        self._own_failures = 0  # no other consumer can reset these
+        self._needs_reset = True  # an earlier process may have left a streak
 
     @property
     def database(self) -> str:
@@ -34,19 +35,20 @@ class FailureStreak:
 
     def increment(self) -> Steps[int]:
         """Count a failed message and return the new length of the streak."""
-        self._reset_due_at = 0.0
+        self._needs_reset = True
         document: Mapping[str, int] = yield lambda: self._collection.find_one_and_update(
             {"_id": self._id},
             {"$inc": {"row": 1}},
             upsert=True,
             return_document=ReturnDocument.AFTER,
         )
-        self._reset_due_at = 0.0  # again, in case another worker has reset it meanwhile
-        return document["row"]
+        self._needs_reset = True  # again, in case another worker has reset it meanwhile
+        self._own_failures += 1
+        return max(document["row"], self._own_failures)
 
     def reset(self) -> Steps[None]:
         """End the streak after a message has been processed successfully."""
-        now = time.monotonic()
-        if now >= self._reset_due_at:
-            self._reset_due_at = now + _RESET_INTERVAL
+        self._own_failures = 0
+        if self._needs_reset:
             yield lambda: self._collection.update_one({"_id": self._id}, {"$set": {"row": 0}})
+            self._needs_reset = self._own_failures > 0  # if another worker has failed meanwhile
