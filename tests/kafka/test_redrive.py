@@ -16,7 +16,9 @@ from confluent_kafka import Message
 
 from saferetry._kafka.dead_letters import letter_headers, parse_letter
 from saferetry._kafka.redrive import DeadLetterQueue, LetterFilter, State
+from saferetry._kafka.seek import positions, set_offsets
 from saferetry.errors import SafeRetryError
+from tests.kafka.test_dead_letters import fail_all
 from tests.kafka.test_failures import add_failing_handler
 from tests.support.failpoints import fail_command
 
@@ -87,11 +89,20 @@ def test_dry_run_and_declined_confirmation_change_nothing(shop, command):
     write_letter_of_0_2(shop, 2, app="another")
     shop.kafka.produce(shop.dead, b"no letter")
     dry_run = command(
-        "redrive", "--dry-run", "--yes", "--error", "KeyError", "--since", "2020-01-01"
+        "redrive",
+        "--dry-run",
+        "--yes",
+        "--include-unverified",
+        "--error",
+        "KeyError",
+        "--since",
+        "2020-01-01",
     )
     assert [line.split()[0] for line in dry_run.stdout.splitlines()] == [f"{shop.name}/0/1"]
-    assert "1 waiting; ignored 2" in dry_run.stderr
-    assert "Redrive the 2 waiting?" in command("redrive").stdout
+    assert "1 unverified; ignored 2" in dry_run.stderr
+    assert (
+        "Redrive the 2 waiting or unverified?" in command("redrive", "--include-unverified").stdout
+    )
     assert shop.db.list_collection_names() == ["saferetry_progress"]
 
 
@@ -99,8 +110,35 @@ def test_message_ahead_of_a_rewound_offset_is_left_to_the_consumer(shop, command
     write_letter_of_0_2(shop, 0)
     write_letter_of_0_2(shop, 1)
     shop.db.saferetry_progress.update_one({}, {"$set": {"next": 1}})
-    assert "1 waiting, 1 ahead" in command("redrive", "--yes").stderr
+    assert "1 unverified, 1 ahead" in command("redrive", "--yes", "--include-unverified").stderr
     assert shop.effects == [0]
+
+
+@pytest.mark.parametrize("cause", ["replay", "backup"])
+def test_message_that_was_reprocessed_successfully_is_not_redriven(shop, command, cause):
+    shop.produce([0])
+    fail_all(shop)
+    collections = (shop.db.saferetry_progress, shop.db.saferetry_redriven)
+    backup = {collection: list(collection.find()) for collection in collections}
+    shop.produce([1, 2])
+    fail_all(shop)
+    if cause == "replay":
+        kafka = {"bootstrap.servers": shop.kafka.address}
+        [position] = positions(shop.db.client, shop.db.name, shop.name, shop.name, kafka)
+        set_offsets({position: 1}, shop.name, kafka)
+    else:
+        for collection, documents in backup.items():
+            collection.delete_many({})
+            for document in documents:
+                collection.insert_one(document)
+    shop.produce([3])
+    app = shop.app()
+    add_failing_handler(shop, app, {2})
+    shop.consume(app)
+
+    result = command("redrive", "--yes")
+    assert shop.effects == ["1", "3", 0, 2]
+    assert "2 waiting, 1 unverified" in result.stderr
 
 
 def test_overtaken_redrive_does_not_commit(shop):
@@ -145,7 +183,7 @@ def test_infrastructure_error_stops_the_redrive(shop, admin):
     full_disk = fail_command(admin, app_name=shop.name, commands=["insert"], errorCode=14031)
     with full_disk, pytest.raises(SafeRetryError, match="not at fault"):
         list(queue.redrive(queue.scan(LetterFilter())))
-    assert [entry.state for entry in queue.scan(LetterFilter())] == [State.WAITING]
+    assert [entry.state for entry in queue.scan(LetterFilter())] == [State.UNVERIFIED]
 
 
 @pytest.mark.apache_kafka

@@ -81,6 +81,12 @@ def redrive(
     since: _Time = None,
     until: _Time = None,
     source: _Source = None,
+    include_unverified: Annotated[
+        bool,
+        typer.Option(
+            "--include-unverified", help="Also redrive messages that may have been reprocessed."
+        ),
+    ] = False,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Only show what would be redriven.")
     ] = False,
@@ -93,10 +99,11 @@ def redrive(
     """
     queue, selection = _open(reference, kafka, source, origins, errors, since, until)
     states: Counter[str] = Counter()
+    eligible = ("waiting", "unverified") if include_unverified else ("waiting",)
     planned = set()
     for entry in queue.scan(selection):
         states[entry.state] += 1
-        if entry.is_waiting:
+        if entry.state in eligible:
             planned.add(entry.record.digest)
             if dry_run:
                 _print_entry(entry)
@@ -104,13 +111,13 @@ def redrive(
     if dry_run or not planned:
         return
     if not yes:
-        typer.confirm(f"Redrive the {len(planned)} waiting?", abort=True)
+        typer.confirm(f"Redrive the {len(planned)} {' or '.join(eligible)}?", abort=True)
 
     # The letters are read a second time, because their payloads may not fit into memory.
     entries = (
         entry
         for entry in queue.scan(selection)
-        if entry.is_waiting and entry.record.digest in planned
+        if entry.state in eligible and entry.record.digest in planned
     )
     results = Counter(
         track(queue.redrive(entries), "Redriving", len(planned), console=Console(stderr=True))
@@ -166,5 +173,12 @@ def _print_summary(states: Counter[str], foreign_count: int) -> None:
         typer.echo(
             "Messages ahead of the stored offset are left to the consumer. Unless the offset was "
             "rewound, check that the app uses the right database.",
+            err=True,
+        )
+    if states["unverified"]:
+        typer.echo(
+            "Unverified messages may have taken effect since they failed: they were delivered "
+            "again after a replay or a restored backup, or their letters are from release 0.2. "
+            "Select those that you know have not, and redrive them with --include-unverified.",
             err=True,
         )

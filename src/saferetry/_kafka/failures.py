@@ -14,7 +14,7 @@ from saferetry._kafka.dead_letters import DeadLetterSink
 from saferetry._kafka.execution import BatchExecutor, is_at_fault
 from saferetry._kafka.messages import offset_of
 from saferetry._kafka.offsets import OffsetStore
-from saferetry._kafka.redrive_record import RedriveRecord, redriven_collection
+from saferetry._kafka.redrive_record import RedriveRecord
 from saferetry._kafka.tracebacks import format_frames
 from saferetry.errors import KeyReusedError, SafeRetryError
 
@@ -89,6 +89,9 @@ class FailurePolicy:
         if self._topic.dead_letters is None or self._dead_letters is None:
             self._process_again(message)
         else:
+            self._run_steps(self._record_of(message).note_failure())
+            # If a backup was restored meanwhile, that note is wrong, and must get no letter.
+            self._run_steps(self._store.check_unchanged())
             cause = self._pending_causes.get(offset_of(message))
             self._dead_letters.send(self._topic.dead_letters, message, cause)
         self._clear_pending()
@@ -106,6 +109,10 @@ class FailurePolicy:
         self._executor.emit("failed", DeadLetterLostError())
         self._clear_pending()
 
+    def _record_of(self, message: Message) -> RedriveRecord:
+        database = self._topic.failure_streak.database
+        return RedriveRecord(self._executor.client, database, self._executor.app, message)
+
     def _clear_pending(self) -> None:
         self._run_steps(self._store.advance(cast("int", self._store.next_offset)))
         self._pending_causes = {}
@@ -117,8 +124,7 @@ class FailurePolicy:
         """
         executor = self._executor
         handler = self._topic.handler
-        collection = redriven_collection(executor.client, self._topic.failure_streak.database)
-        record = RedriveRecord(collection, executor.app, message)
+        record = self._record_of(message)
         batch = executor.handler_batch([message])
         outcome = record.execute_once(executor, batch)
         if isinstance(outcome, Committed):

@@ -1,7 +1,8 @@
 """Consumer offsets, stored in the app's database in the collection `saferetry_progress`.
 
     {_id: {app, topic, id: <topic ID>, partition}, next: <offset>, dead: <offset>, cluster: <ID>,
-     epoch: {next: <offset>, leader: <leader epoch>}, partitions: <count at the first start>}
+     epoch: {next: <offset>, leader: <leader epoch>}, partitions: <count at the first start>,
+     replays: [<each offset that `saferetry replay` has set>]}
 
 `epoch` repeats the offset that it belongs to, because version 0.2 advances `next` without it.
 
@@ -198,6 +199,7 @@ class OffsetStore(CompletionStore):
         update = {
             "$set": {"next": offset, "cluster": self._cluster_id},
             "$unset": {"epoch": ""},
+            "$push": {"replays": offset},
             "$setOnInsert": {"partitions": self.partition_count},
         }
         yield lambda: self._collection.update_one({"_id": self._id}, update, upsert=True)

@@ -8,9 +8,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from enum import StrEnum
-
-from confluent_kafka import Message
 
 from saferetry._idempotency.model import Committed
 from saferetry._idempotency.store import RecordStore
@@ -19,23 +16,12 @@ from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.dead_letters import DeadLetter, parse_letter
 from saferetry._kafka.execution import BatchExecutor, is_at_fault
 from saferetry._kafka.failures import report_failure
-from saferetry._kafka.messages import offset_of, origin_of
-from saferetry._kafka.offsets import offsets_collection
+from saferetry._kafka.messages import origin_of
 from saferetry._kafka.reader import read_topic
-from saferetry._kafka.redrive_record import RedriveRecord, redriven_collection
+from saferetry._kafka.redrive_record import RedriveRecord, State
 from saferetry._kafka.topic import Topic
-from saferetry._steps import Steps
 from saferetry._validation import require
 from saferetry.errors import SafeRetryError
-
-
-class State(StrEnum):
-    """What has become of a dead letter's message."""
-
-    WAITING = "waiting"
-    REDRIVEN = "redriven"
-    # The stored offset has not passed it, as after a replay, so the consumer will deliver it.
-    AHEAD = "ahead"
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,11 +59,6 @@ class Entry:
     letter: DeadLetter
     record: RedriveRecord
     state: State
-
-    @property
-    def is_waiting(self) -> bool:
-        """Whether the message may be redriven."""
-        return self.state is State.WAITING
 
 
 class DeadLetterQueue:
@@ -118,8 +99,6 @@ class DeadLetterQueue:
             f"no handler of {app!r} has dead_letters: name the topic with --dead-letter-topic",
         )
         self._run_steps = step_runner_for(records.client)
-        self._offsets = offsets_collection(records.client, records.database)
-        self._redriven = redriven_collection(records.client, records.database)
 
     def scan(self, selection: LetterFilter) -> Iterator[Entry]:
         """Yield each selected message once, without changing anything."""
@@ -128,10 +107,12 @@ class DeadLetterQueue:
             require(topic in self._topics, f"{self._app!r} has no handler for the topic {topic!r}")
         seen: set[bytes] = set()
         for letter in filter(selection.matches, self._letters()):
-            record = RedriveRecord(self._redriven, self._app, letter.message)
+            record = RedriveRecord(
+                self._records.client, self._records.database, self._app, letter.message
+            )
             if record.digest not in seen:
                 seen.add(record.digest)
-                yield Entry(letter, record, self._run_steps(self._state_of(letter.message, record)))
+                yield Entry(letter, record, self._run_steps(record.state()))
 
     def redrive(self, entries: Iterable[Entry]) -> Iterator[bool]:
         """Give each message to its handler, and yield whether it has now taken effect.
@@ -165,16 +146,3 @@ class DeadLetterQueue:
                     yield letter
                 else:
                     self.foreign_count += 1
-
-    def _state_of(self, message: Message, record: RedriveRecord) -> Steps[State]:
-        if (yield from record.is_complete()):
-            return State.REDRIVEN
-        # Under any topic ID, because a letter can outlive its topic.
-        query = {
-            "_id.app": self._app,
-            "_id.topic": message.topic(),
-            "_id.partition": message.partition(),
-            "next": {"$gt": offset_of(message)},
-        }
-        passed = yield lambda: self._offsets.find_one(query)
-        return State.AHEAD if passed is None else State.WAITING

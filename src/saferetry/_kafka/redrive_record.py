@@ -1,6 +1,10 @@
 """Which failed messages have taken effect after all, stored in the collection `saferetry_redriven`.
 
-    {_id: {app, origin: "topic/partition/offset", digest}, at: <date>}
+    {_id: {app, origin: "topic/partition/offset", digest}, replays: <count>, at: <date>}
+
+A letter does not prove that its message is still unprocessed, because the consumer may have got it
+again. The proof is `replays`, which the consumer sets before it sends the letter: how many replays
+had covered the message by then. Another replay outdates it, and an earlier backup lacks it.
 
 The transaction that holds a message's writes also sets `at`. The documents never expire, because
 a dead-letter topic may keep its letters forever.
@@ -9,27 +13,38 @@ a dead-letter topic may keep its letters forever.
 from __future__ import annotations
 
 import hashlib
+from enum import StrEnum
 
 import bson
 from confluent_kafka import Message
 
-from saferetry._driver.types import AnyClient, AnyCollection, AnySession, in_session
+from saferetry._driver.types import AnyClient, AnyCollection, AnySession, Document, in_session
 from saferetry._idempotency.model import AlreadyCompletedError, Committed, CompletionStore, Outcome
 from saferetry._identity.call import CallIdentity
 from saferetry._kafka.batch import MessageBatch
 from saferetry._kafka.execution import BatchExecutor
 from saferetry._kafka.headers import headers_of
-from saferetry._kafka.messages import origin_of
+from saferetry._kafka.messages import offset_of, origin_of
 from saferetry._kafka.offsets import offsets_collection
 from saferetry._steps import Steps
 
 COLLECTION = "saferetry_redriven"
 
 
-def redriven_collection(client: AnyClient, database: str) -> AnyCollection:
+class State(StrEnum):
+    """What has become of a dead letter's message."""
+
+    WAITING = "waiting"
+    REDRIVEN = "redriven"
+    # The stored offset has not passed it, as after a replay, so the consumer will deliver it.
+    AHEAD = "ahead"
+    # Nothing proves that its latest delivery has failed.
+    UNVERIFIED = "unverified"
+
+
+def _redriven_collection(offsets: AnyCollection) -> AnyCollection:
     """Return the collection, with the same majority concerns as the offsets."""
-    offsets = offsets_collection(client, database)
-    return client[database].get_collection(
+    return offsets.database.get_collection(
         COLLECTION,
         read_concern=offsets.read_concern,
         read_preference=offsets.read_preference,
@@ -46,12 +61,42 @@ class RedriveRecord(CompletionStore):
             offsets, but not the timestamp, which can differ between copies of a letter.
     """
 
-    def __init__(self, collection: AnyCollection, app: str, message: Message) -> None:
+    def __init__(self, client: AnyClient, database: str, app: str, message: Message) -> None:
         self.origin = origin_of(message)
         content = [self.origin, message.key(), message.value(), headers_of(message)]
         self.digest = hashlib.sha256(bson.encode({"message": content})).digest()
-        self._collection = collection
+        self._offset = offset_of(message)
+        self._offsets = offsets_collection(client, database)
+        self._collection = _redriven_collection(self._offsets)
+        # Under any topic ID, because a letter can outlive its topic.
+        self._offsets_query = {
+            "_id.app": app,
+            "_id.topic": message.topic(),
+            "_id.partition": message.partition(),
+            "next": {"$exists": True},
+        }
         self._id = {"app": app, "origin": self.origin, "digest": self.digest.hex()}
+
+    def note_failure(self) -> Steps[None]:
+        """Record that the latest delivery has failed, if this is still the pending dead letter."""
+        offsets = yield from self._read_offsets()
+        if any(each.get("dead") == self._offset < each["next"] for each in offsets):
+            update = {
+                "$max": {"replays": self._count_replays(offsets)},
+                "$setOnInsert": {"at": None},
+            }
+            yield lambda: self._collection.update_one({"_id": self._id}, update, upsert=True)
+
+    def state(self) -> Steps[State]:
+        """Return what has become of the message."""
+        document = (yield lambda: self._collection.find_one({"_id": self._id})) or {}
+        if document.get("at") is not None:
+            return State.REDRIVEN
+        offsets = yield from self._read_offsets()
+        if all(each["next"] <= self._offset for each in offsets):
+            return State.AHEAD
+        is_proven = document.get("replays") == self._count_replays(offsets)
+        return State.WAITING if is_proven else State.UNVERIFIED
 
     def execute_once(self, executor: BatchExecutor, batch: MessageBatch) -> Outcome:
         """Run the message's batch. One that has taken effect already counts as committed."""
@@ -65,14 +110,10 @@ class RedriveRecord(CompletionStore):
             return Committed(None)
         return outcome
 
-    def is_complete(self, session: AnySession | None = None) -> Steps[bool]:
-        """Return whether the message has taken effect."""
-        document = yield lambda: self._collection.find_one({"_id": self._id}, session=session)
-        return document is not None and document["at"] is not None
-
     def find(self, _identity: CallIdentity, /, session: AnySession | None = None) -> Steps[None]:
         """Raise `AlreadyCompletedError` if the message has taken effect."""
-        if (yield from self.is_complete(session)):
+        document = yield lambda: self._collection.find_one({"_id": self._id}, session=session)
+        if document is not None and document["at"] is not None:
             raise AlreadyCompletedError
 
     def save(
@@ -90,3 +131,10 @@ class RedriveRecord(CompletionStore):
         yield lambda: self._collection.update_one(
             {"_id": self._id}, {"$setOnInsert": {"at": None}}, upsert=True
         )
+
+    def _read_offsets(self) -> Steps[list[Document]]:
+        documents: list[Document] = yield lambda: self._offsets.find(self._offsets_query).to_list()
+        return documents
+
+    def _count_replays(self, offsets: list[Document]) -> int:
+        return sum(start <= self._offset for each in offsets for start in each.get("replays", ()))
