@@ -126,6 +126,43 @@ async def test_retry_on_ends_at_the_deadline_without_on_failure(service, never, 
     assert time.monotonic() - started < TOO_LONG
 
 
+@pytest.mark.parametrize("cause", ["conflicts", "retry_on"])
+async def test_nested_timeout_ends_the_enclosing_call_even_if_caught(service, never, cause):
+    @service.once(retry_on=HandlerError, on_failure=never, timeout=SHORT)
+    async def inner(key: str) -> None:
+        if cause == "retry_on":
+            raise HandlerError
+        with suppress(PyMongoError):
+            await service.insert(key)
+
+    @service.once(on_failure=never)
+    async def outer(key: str) -> None:
+        await done(service.db.c.replace_one({"_id": "outer"}, {}, upsert=True))
+        with suppress(Exception):
+            await done(inner(key))
+
+    fault = outage(service, cause) if cause in FAULTS else nullcontext()
+    with fault, expires() as caught, Budget(2 * TOO_LONG):
+        await done(outer("k"))
+    assert "can be repeated" in str(caught.value.__notes__)
+    assert service.stored() == []
+
+
+async def test_nested_timeout_does_not_outlast_its_call(service):
+    @service.once(timeout=GENEROUS)
+    async def inner(key: str) -> None:
+        assert active_deadline() is not None
+        await service.insert(key)
+
+    @service.once()
+    async def outer(key: str) -> None:
+        await done(inner(key))
+        assert active_deadline() is None
+
+    await done(outer("k"))
+    assert service.stored() == ["k"]
+
+
 @async_only
 async def test_task_that_outlives_the_call_has_no_deadline(service):
     has_returned = asyncio.Event()

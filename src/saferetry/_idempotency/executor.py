@@ -226,7 +226,7 @@ class Executor:
         """Return whether to try again after this error, and if so emit the event."""
         if code_of(error) == Code.WRITE_CONFLICT:
             self._budget.extend_for_contention()
-        if replay_keeps_diverging(error, self._attempts):
+        if self._budget.is_cancelled or replay_keeps_diverging(error, self._attempts):
             return False
         if not time_left() or (needs_budget and not self._budget.allows_rerun):
             return False

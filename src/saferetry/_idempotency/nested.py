@@ -9,7 +9,14 @@ from itertools import count
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from saferetry._deadline import sleep_or_expire
+from saferetry._deadline import (
+    DEADLINE_EXCEEDED,
+    Deadline,
+    DeadlineExceededError,
+    check_deadline,
+    sleep_or_expire,
+    time_left,
+)
 from saferetry._error_codes import infrastructure_cause
 from saferetry._idempotency.invocation import Invocation
 from saferetry._idempotency.model import AlreadyCompletedError
@@ -19,6 +26,7 @@ from saferetry._identity.call import CallIdentity
 from saferetry._steps import Steps, backoff
 from saferetry._transaction.base import Transaction
 from saferetry._transaction.scopes import active_scopes
+from saferetry._transaction.state import AttemptAborted
 from saferetry.errors import SafeRetryError
 
 # The nested calls whose records each transaction has found.
@@ -26,7 +34,29 @@ _skipped_calls = WeakKeyDictionary[Transaction, list[tuple[RecordStore, CallIden
 
 
 def run_nested(invocation: Invocation, transaction: Transaction, store: RecordStore) -> Steps[Any]:
-    """Run a call within an enclosing handler's transaction, unless it is complete."""
+    """Run a call within an enclosing handler's transaction, unless it is complete.
+
+    If its own timeout passes, the enclosing call fails too, as after any other transient error
+    that retrying has not overcome.
+    """
+    steps = _run_in_savepoint(invocation, transaction, store)
+    if invocation.handler.timeout >= time_left():
+        return (yield from steps)
+    with Deadline(invocation.handler.timeout, reserves_cleanup=False):
+        try:
+            result = yield from steps
+            check_deadline()  # the handler may have caught the error of a write that was not sent
+        except (Exception, AttemptAborted):
+            if not time_left():
+                transaction.lifecycle.doom(DeadlineExceededError(DEADLINE_EXCEEDED), retry=True)
+                transaction.budget.cancel()  # a rerun would start the timeout again
+            raise
+    return result
+
+
+def _run_in_savepoint(
+    invocation: Invocation, transaction: Transaction, store: RecordStore
+) -> Steps[Any]:
     digest = invocation.identity.digest
     if digest in active_scopes.get():  # `super()` or recursion with the same key
         return (yield invocation.call)
