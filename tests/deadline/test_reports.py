@@ -4,6 +4,7 @@ import logging
 import re
 
 import pytest
+from pymongo.errors import ServerSelectionTimeoutError
 
 from tests.support import fail_command
 from tests.support.driving import done
@@ -58,3 +59,31 @@ async def test_operation_outside_a_handler_logs_its_namespace(store, caplog):
     assert len(warnings_in(caplog)) == 1
     expected = f"9001 SocketException (shop.{store.name}, attempt 1)"
     assert [expected in message for message in caplog.messages] == [True, True]
+
+
+@pytest.mark.parametrize("is_decorated", [False, True])
+async def test_warning_comes_during_server_selection(service, caplog, monkeypatch, is_decorated):
+    def end_outage(record) -> bool:
+        if "still retrying" in record.msg:
+            service.proxy.recover()
+        return True
+
+    async def handle(key: str) -> None:
+        await service.insert(key)
+
+    monkeypatch.setattr(caplog.handler, "filter", end_outage)
+    service.proxy.arm(mode="silent")
+    service.connect(connectTimeoutMS=1_000, serverSelectionTimeoutMS=30_000, record_ms=20_000)
+    await done((service.once()(handle) if is_decorated else handle)("k"))
+    warning = warnings_in(caplog)[0]
+    assert "ServerSelectionTimeoutError" in warning
+    assert (service.app.name if is_decorated else f"{service.db.name}.c") in warning
+
+
+async def test_server_selection_still_ends_with_its_configured_timeout(service, monkeypatch):
+    monkeypatch.setattr("saferetry._driver.selection._SLICE", 0.1)
+    service.proxy.arm(mode="silent")
+    service.connect(serverSelectionTimeoutMS=1_000)
+    with pytest.raises(ServerSelectionTimeoutError, match=r"Timeout: 1\.0s"):
+        await service.insert("k")
+    service.proxy.recover()

@@ -20,6 +20,9 @@ class _WithoutStrictApi(CommandObserver):
     def on_command(self, command: Command, connection: Connection, *, is_retryable: bool) -> None:  # noqa: ARG002
         command.pop("apiStrict", None)
 
+    def on_no_server(self, exc: Exception, started: float) -> None:
+        """Ignore the wait, which the caller limits."""
+
     def on_reply(self, reply: Document) -> None:
         pass
 

@@ -18,7 +18,7 @@ _BACKEND_NAMES = {
     "mongo_client:{}MongoClient": (
         "_retry_internal _start_session _get_bound_session _return_server_session "
         "_send_cluster_time _process_response _init_kwargs _loop "
-        "_init_background _topology _retry_policy"
+        "_init_background _topology _retry_policy _select_server _get_topology"
     ),
     "mongo_client:_ClientConnectionRetryable": (
         "run _get_server _client _session _bulk _func _is_read _retryable _retrying "
@@ -27,7 +27,7 @@ _BACKEND_NAMES = {
     "mongo_client:_EmptyServerSession": "dirty mark_dirty",
     "client_session:{}ClientSession": (
         "_apply_to _materialize _process_response _start_retryable_write _unpin "
-        "_implicit _server_session _transaction _check_ended"
+        "_implicit _server_session _transaction _check_ended _pinned_address"
     ),
     "client_session": "_SESSION",
     "client_session:_Transaction": "set_starting reset conn_mgr opts",

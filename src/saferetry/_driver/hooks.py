@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
+from saferetry._driver.backend import backend_of
 from saferetry._driver.explicit_session import new_explicit_session
 from saferetry._driver.operation import Operation
+from saferetry._driver.selection import is_reportable_wait, select_in_slices
 from saferetry._driver.session import new_session
 from saferetry._driver.types import AnyClient, AnySession, Document
 from saferetry._driver.waits import bound_waits
@@ -28,6 +31,15 @@ class ClientHooks:
         if implicit:
             return new_session(self, options, implicit=True)
         return new_explicit_session(self, options)
+
+    def _select_server(
+        self: Any, server_selector: Any, session: Any, *args: Any, **kwargs: Any
+    ) -> Any:
+        select = super()._select_server  # type: ignore[misc]  # mixin
+        if not is_reportable_wait(self, session):
+            return select(server_selector, session, *args, **kwargs)
+        select = partial(select, server_selector, session, *args, **kwargs)
+        return backend_of(self).run(select_in_slices(self, session, select))
 
     def _retry_internal(
         self: Any, func: Any, session: Any, bulk: Any, operation: Any, **arguments: Any

@@ -31,6 +31,9 @@ class CommandObserver(Protocol):
     def on_reply(self, reply: Document) -> None:
         """Inspect a reply, including an error reply."""
 
+    def on_no_server(self, exc: Exception, started: float) -> None:
+        """Note that a command has been waiting for a server since this monotonic time."""
+
 
 def _observable(base: Any) -> Any:
     """Derive the observable session class from the driver's sync or async session class."""

@@ -20,6 +20,7 @@ from pymongo.pool_options import PoolOptions
 from saferetry._deadline import capped, check_deadline, current_deadline, time_left
 
 _socket_wait: ContextVar[float | None] = ContextVar("saferetry_socket_wait", default=None)
+_selection_wait: ContextVar[float | None] = ContextVar("saferetry_selection_wait", default=None)
 
 
 @contextmanager
@@ -30,6 +31,16 @@ def socket_wait(seconds: float) -> Iterator[None]:
         yield
     finally:
         _socket_wait.reset(token)
+
+
+@contextmanager
+def selection_wait(seconds: float) -> Iterator[None]:
+    """Replace the server selection timeout within this block. A deadline still caps it."""
+    token = _selection_wait.set(seconds)
+    try:
+        yield
+    finally:
+        _selection_wait.reset(token)
 
 
 def configured_socket_timeout(options: ClientOptions) -> float:
@@ -65,7 +76,8 @@ class _BoundedPoolOptions(PoolOptions):
 def _bounded_topology(base: Any) -> type:
     class Topology(base):  # type: ignore[misc]  # the base class varies
         def get_server_selection_timeout(self) -> float:
-            timeout: float = base.get_server_selection_timeout(self)
+            wait = _selection_wait.get()
+            timeout: float = base.get_server_selection_timeout(self) if wait is None else wait
             if current_deadline.get() is None:
                 return timeout
             check_deadline()  # every send begins here, including the driver's own retry

@@ -207,6 +207,10 @@ class RetryLoop(CommandObserver):
                 if is_shard_failure(error) and self._remaining > 0:
                     raise error
 
+    def on_no_server(self, exc: Exception, started: float) -> None:  # noqa: ARG002
+        """Warn if the operation is overdue."""
+        self._retry_log.warn_if_overdue(exc, self._failures + 1, self._started)
+
     @property
     def _is_mongos(self) -> bool:
         return self._connection is not None and self._connection.is_mongos

@@ -56,7 +56,7 @@ class RetryLog:
 
         Args:
             exc: the latest error. Its message may hold user data, and is not logged.
-            attempt: the number of the attempt that failed.
+            attempt: the number of the attempt that failed, or 0 if it is unknown.
             started: the monotonic time at which the failing work began.
         """
         if self._started is None:

@@ -231,6 +231,10 @@ class StatementSender(CommandObserver):
             self._cleanup.on_ended_everywhere()
         self._log.on_reply(reply)
 
+    def on_no_server(self, exc: Exception, started: float) -> None:
+        """Warn if the call is overdue."""
+        self._budget.log.warn_if_overdue(exc, 0, started)
+
     def _replay_if_needed(self) -> Steps[None]:
         """Make sure that the server's transaction contains all statements so far."""
         while not self._lifecycle.has_ended:
