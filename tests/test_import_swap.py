@@ -1,5 +1,8 @@
 """PyMongo's top-level names and errors can be reached through `saferetry`."""
 
+from importlib import import_module
+from types import ModuleType
+
 import pymongo
 import pytest
 
@@ -41,3 +44,22 @@ def test_code_written_for_pymongo_runs_under_an_alias(mongod, database_name):
         users.bulk_write([pymongo.InsertOne({"name": "Ann"})])
         with pytest.raises(pymongo.errors.DuplicateKeyError):
             users.insert_one({"name": "Ann"})
+
+
+def test_submodules_can_be_imported():
+    names = [
+        name
+        for name, value in vars(saferetry).items()
+        if isinstance(value, ModuleType) and value.__name__.startswith("pymongo.")
+    ]
+    for name in (*names, "collection", "asynchronous.collection", "synchronous.database"):
+        assert import_module(f"saferetry.{name}") is import_module(f"pymongo.{name}")
+
+
+@pytest.mark.parametrize(
+    ("package", "name"),
+    [("", "MongoClient"), ("synchronous.", "MongoClient"), ("asynchronous.", "AsyncMongoClient")],
+)
+def test_client_from_a_submodule_is_ours(package, name):
+    module = import_module(f"saferetry.{package}mongo_client")
+    assert getattr(module, name) is getattr(saferetry, name)

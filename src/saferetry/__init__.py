@@ -54,9 +54,12 @@ from saferetry import errors, events
 from saferetry._idempotency.model import Failure
 from saferetry._kafka.typed_message import Message
 from saferetry._status import Status
+from saferetry._submodules import register_submodules as _register_submodules
 from saferetry.app import App
 from saferetry.client import AsyncMongoClient, MongoClient
 from saferetry.settings import Settings
+
+_register_submodules()
 
 __version__ = "0.2.0"  # `version` and `version_tuple` are PyMongo's
 
