@@ -24,6 +24,7 @@ from saferetry._idempotency.wrapper import DecoratedFunction
 from saferetry._identity.keys import Key, batch_key
 from saferetry._kafka import lag
 from saferetry._kafka.decoding import Decoder
+from saferetry._kafka.direct_call import DecodingInvocation
 from saferetry._kafka.stubs import is_stub
 from saferetry._kafka.topic import Topic
 from saferetry._outbox.messages import GivenHeaders, Payload, new_message
@@ -146,8 +147,8 @@ class App:
                 committed under the key. If no key could be derived, it runs at every call.
             name: the handler's name in the records, for functions that move or share a name.
             timeout: the seconds after which a call stops waiting and retrying, and raises the
-                transient error. The function's own code is not interrupted. A nested call has
-                the enclosing call's deadline instead.
+                transient error. The function's own code is not interrupted. If a nested call
+                times out, the enclosing call fails too.
 
         Raises:
             ConfigurationError: the function or an option is unsuitable.
@@ -254,7 +255,7 @@ class App:
                 decoder=decoder,
             )
             self._topics.append(subscription)
-            return self._register(handler)
+            return self._register(handler, decoder)
 
         return decorate
 
@@ -349,13 +350,13 @@ class App:
         finally:
             self._runners.remove(runner)
 
-    def _register(self, handler: Handler) -> Callable[..., Any]:
+    def _register(self, handler: Handler, decoder: Decoder | None = None) -> Callable[..., Any]:
         """Add a handler, and return the wrapper that routes its calls to `_call`."""
         if self._store is not None:
             handler.check_client(self._store.client)
         handler.naming.claim(self.name, self._name_scope)
         self._handlers[handler.name] = handler
-        return DecoratedFunction(handler.function, partial(self._call, handler))
+        return DecoratedFunction(handler.function, partial(self._call, handler, decoder=decoder))
 
     def _call(
         self,
@@ -364,6 +365,7 @@ class App:
         instance: object,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
+        decoder: Decoder | None = None,
     ) -> Any:
         """Run one call of a decorated function; an async handler returns an awaitable."""
         store = self._require_store()
@@ -381,7 +383,12 @@ class App:
                     Failure(handler.name, None, bound.arguments, exc, attempts=0)
                 )
             identity = handler.identify(self.name, key, instance, bound.arguments)
-        invocation = Invocation(identity, handler, function, bound, instance)
+        if decoder is None:
+            invocation = Invocation(identity, handler, function, bound, instance)
+        else:
+            invocation = DecodingInvocation(
+                identity, handler, function, bound, decoder=decoder, client=store.client
+            )
         return backend_of(store.client).run(invocation.guard(run_once(invocation, store)))
 
     def _got_stub(self, handler: Handler, arguments: Mapping[str, object]) -> bool:

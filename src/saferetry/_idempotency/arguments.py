@@ -110,7 +110,9 @@ def copy_if_possible(value: T, keep: Mapping[int, object] | None = None) -> T:
     """
     if type(value) in SCALAR_TYPES:
         return value
-    if message_of(value) is not None or namespace_of(value) is not None:
+    # A typed message copies just its value, which the handler may modify.
+    is_opaque_message = message_of(value) is not None and not hasattr(value, "__deepcopy__")
+    if is_opaque_message or namespace_of(value) is not None:
         return value  # these may refer to a consumer or a client
     try:
         return copy.deepcopy(value, dict(keep or {}))

@@ -54,9 +54,16 @@ class Decoder:
 
     def decode(self, message: confluent_kafka.Message, run_steps: StepRunner) -> Message[object]:
         """Decode in the calling thread; only an async decoder runs in the client's event loop."""
+        value = self.value_of(message)
+        if inspect.iscoroutine(value):
+            value = run_steps(_wait_for(value))
+        return Message(message, value)
+
+    def value_of(self, message: confluent_kafka.Message) -> object:
+        """Return the decoded payload, or an async decoder's coroutine."""
         payload = message.value()
         if payload is None:
-            return Message(message, None)
+            return None
         if self._takes_context:
             value = self._function(payload, _context_of(message))
         else:
@@ -65,8 +72,7 @@ class Decoder:
             if not self._is_async:
                 value.close()
             self._require_async_handler()
-            value = run_steps(_wait_for(value))
-        return Message(message, value)
+        return value
 
     def _require_async_handler(self) -> None:
         require(self._is_async, f"{self._topic}: an async decoder needs an `async def` handler")

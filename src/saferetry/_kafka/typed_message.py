@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic, TypeVar, cast
+import copy
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from saferetry._kafka.headers import headers_of
 
@@ -36,6 +37,9 @@ class Message(Generic[T_co]):
 
     def __repr__(self) -> str:
         return f"<Message {self.topic()}/{self.partition()}/{self.offset()}>"
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Message[T_co]:
+        return Message(self.raw_message, copy.deepcopy(self._value, memo))
 
     def value(self) -> T_co | None:
         """Return the decoded value, or None for a tombstone."""

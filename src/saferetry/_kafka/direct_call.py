@@ -1,0 +1,77 @@
+"""Calls of a `value=` handler by the application, as in its own consumer loop or in a test."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from inspect import BoundArguments
+from typing import Any
+
+from saferetry._driver.backend import backend_of
+from saferetry._driver.binding import run_outside_transaction
+from saferetry._driver.types import AnyClient
+from saferetry._idempotency.handler import Handler
+from saferetry._idempotency.invocation import Fallback, Invocation
+from saferetry._idempotency.model import Failed
+from saferetry._identity.call import CallIdentity
+from saferetry._kafka.decoding import Decoder, outcome_of
+from saferetry._kafka.typed_message import Message
+from saferetry._steps import Steps
+from saferetry._typed.models import is_instance
+
+
+class DecodingInvocation(Invocation):
+    """An `Invocation` that decodes confluent-kafka's messages anew for each attempt."""
+
+    def __init__(
+        self,
+        identity: CallIdentity,
+        handler: Handler,
+        function: Callable[..., Any],
+        bound: BoundArguments,
+        *,
+        decoder: Decoder,
+        client: AnyClient,
+    ) -> None:
+        super().__init__(identity, handler, function, bound, instance=None)
+        self._decoder = decoder
+        self._client = client
+        self._decoding_error: Exception | None = None
+
+    def call(self) -> Any:
+        """Call the function with decoded messages."""
+        self._begin_attempt()
+        return backend_of(self._client).run(self._decode_and_call())
+
+    def fallback(self, exc: Exception, attempts: int) -> Fallback | None:
+        """Return the call of `on_failure`, unless the registry is at fault and not the message."""
+        if exc is self._decoding_error and not isinstance(outcome_of(exc), Failed):
+            return None
+        return super().fallback(exc, attempts)
+
+    def _decode_and_call(self) -> Steps[Any]:
+        bound = BoundArguments(self._bound.signature, self._bound.arguments.copy())
+        name = self.handler.first_parameter
+        if name in bound.arguments:
+            steps = self._decode(bound.arguments[name])
+            try:
+                bound.arguments[name] = yield partial(run_outside_transaction, steps, self._client)
+            except Exception as exc:
+                self._decoding_error = exc
+                raise
+        return (yield partial(self._function, *bound.args, **bound.kwargs))
+
+    def _decode(self, argument: Any) -> Steps[object]:
+        if isinstance(argument, list | tuple):
+            batch = []
+            for message in argument:
+                decoded = yield from self._decode(message)
+                batch.append(decoded)
+            return batch
+        if not is_instance(argument, "confluent_kafka", "Message"):
+            return argument  # decoded already, or a test's stub
+        if not self.handler.is_async:
+            return Message(argument, self._decoder.value_of(argument))
+        value = yield partial(asyncio.to_thread, self._decoder.value_of, argument)
+        return Message(argument, (yield lambda: value))  # awaits an async decoder's result
