@@ -1,0 +1,66 @@
+"""The relay's reads and deletes in the outbox."""
+
+from __future__ import annotations
+
+from bson import CodecOptions, ObjectId
+from pymongo.read_concern import ReadConcern
+
+from saferetry import events
+from saferetry._driver.types import AnyCollection, AnySession, Document, in_session
+from saferetry._outbox.store import OutboxStore
+from saferetry._steps import Steps
+
+_FIELDS = ("id", "key", "value", "headers")
+
+
+class PendingMessages:
+    """An app's unsent messages. Not thread-safe.
+
+    Args:
+        store: The app's outbox.
+        session: Causally consistent, so that no read returns what a relay has deleted before.
+    """
+
+    def __init__(self, store: OutboxStore, session: AnySession) -> None:
+        self._app = store.app
+        self._session = in_session(session)
+        # The application's type decoders must not change a payload.
+        self._collection: AnyCollection = store.collection.with_options(
+            codec_options=CodecOptions()
+        )
+        # A majority read can return a message without an earlier one: it changes its snapshot when
+        # it yields, and does not wait for a prepared cross-shard transaction.
+        self._snapshot = self._collection.with_options(read_concern=ReadConcern("snapshot"))
+
+    def topics(self) -> Steps[list[str]]:
+        """Return the topics that have messages."""
+        # Like `distinct`, which the Stable API lacks, this reads one index key for each topic.
+        pipeline: list[Document] = [
+            {"$match": {"app": self._app, "topic": {"$gt": ""}}},
+            {"$group": {"_id": "$topic"}},
+        ]
+        with events.suppressed():  # apps that never publish poll too
+            cursor = yield lambda: self._collection.aggregate(pipeline, **self._session)
+            groups = yield cursor.to_list
+        return [group["_id"] for group in groups]
+
+    def oldest(self, topic: str, limit: int) -> Steps[list[Document]]:
+        """Return a topic's first messages in order, but no more than fit into one reply."""
+        cursor = self._snapshot.find({"app": self._app, "topic": topic}, _FIELDS, **self._session)
+        messages: list[Document] = yield cursor.sort("ts").limit(-limit).batch_size(limit).to_list
+        return messages
+
+    def contains_any(self, ids: list[ObjectId]) -> Steps[bool]:
+        """Return whether any of these messages is still in the outbox."""
+        query = {"_id": {"$in": ids}}
+        found = yield lambda: self._collection.find_one(query, ["_id"], **self._session)
+        return found is not None
+
+    def delete(self, ids: list[ObjectId]) -> Steps[None]:
+        """Remove messages that Kafka has committed."""
+        yield lambda: self._collection.delete_many({"_id": {"$in": ids}}, **self._session)
+
+    def mark(self, message_id: ObjectId, error: str) -> Steps[None]:
+        """Store the name of the error with which a message holds up its topic."""
+        update = {"$set": {"error": error}}
+        yield lambda: self._collection.update_one({"_id": message_id}, update, **self._session)
