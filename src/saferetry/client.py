@@ -6,13 +6,20 @@ import logging
 import math
 import re
 from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 import pymongo
 from pymongo.client_options import ClientOptions
 
-from saferetry._deadline import current_deadline, current_poll
+from saferetry._deadline import (
+    Deadline,
+    active_deadline,
+    current_deadline,
+    current_poll,
+    take_seconds,
+)
 from saferetry._driver import binding
 from saferetry._driver.backend import backend_of
 from saferetry._driver.explicit_session import ExplicitSession
@@ -67,6 +74,12 @@ class _RetryingClientMixin(ClientHooks):
             steps = run_within_deadline(operation, partial(self._route, operation))
             return backend_of(operation.client).run(steps)
         return self._route(operation)
+
+    def _call_deadline(self) -> AbstractContextManager[None]:
+        if active_deadline() is not None or self._saferetry.settings.disabled:
+            return nullcontext()
+        seconds = take_seconds(self._saferetry.poll_share)
+        return Deadline(seconds) if seconds < math.inf else nullcontext()
 
     def _route(self, operation: Operation) -> Any:
         """Run an operation in a handler's transaction, in the retry loop, or as PyMongo would."""

@@ -1,5 +1,7 @@
 """Deadlines for code that only swaps the import."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from saferetry.kafka import Budget, PollBudget
@@ -29,12 +31,17 @@ async def test_deadline_shortens_the_clients_timeout(service):
         await service.insert(2)
 
 
-async def test_deadline_ends_the_applications_with_transaction(service):
+@pytest.mark.parametrize("source", ["Budget", "settings"])
+async def test_deadline_ends_the_applications_with_transaction(service, monkeypatch, source):
     async def insert(session) -> None:
         await done(service.db.c.insert_one({}, session=session))
 
+    if source == "settings":
+        monkeypatch.setenv("SAFERETRY_MAX_POLL_RECORDS", "300")
+        service.connect()
     session = service.client.start_session()
-    with outage(service, "conflicts"), expires(), Budget(SHORT):
+    budget = Budget(SHORT) if source == "Budget" else nullcontext()
+    with outage(service, "conflicts"), expires(), budget:
         await done(session.with_transaction(service.api.function(insert)))
     await done(session.end_session())
 

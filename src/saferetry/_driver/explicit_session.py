@@ -15,6 +15,7 @@ from saferetry._driver.backend import backend_of, is_async
 from saferetry._driver.binding import (
     InnerTransaction,
     StatementExecutor,
+    current_transaction,
     transaction_for,
     transaction_of,
 )
@@ -40,6 +41,7 @@ class ExplicitSession:
         super().__init__(*args)
         # PyMongo forbids the concurrent use of a session, but does not prevent it.
         self._observers: dict[object, CommandObserver] = {}
+        self._started_in = current_transaction.get()
 
     def __deepcopy__(self, memo: object) -> Self:
         return self  # as a handler's argument, it is the same session in every attempt
@@ -77,6 +79,7 @@ class ExplicitSession:
                 "start and end it within the handler, in a `with` block",
             )
         if transaction is None:
+            self._refuse_outside_its_handler()
             return None
         self._check_ended()
         if self.in_transaction:
@@ -88,6 +91,15 @@ class ExplicitSession:
             raise transaction.refuse("a snapshot session", "read before or after the handler")
         transaction.joined_sessions.add(cast("AnySession", self))
         return transaction
+
+    def _refuse_outside_its_handler(self) -> None:
+        """Refuse a running handler's session where every attempt's writes would take effect."""
+        owner = self._started_in
+        if owner is not None and not owner.has_ended and owner.session.client is self.client:
+            raise owner.refuse(
+                "its session in a thread without its context",
+                "use pool.submit(contextvars.copy_context().run, work)",
+            )
 
     def statement_scope(self) -> AbstractContextManager[None]:
         """Return a context in which statements belong to this session's transaction, if any."""
@@ -108,6 +120,16 @@ class ExplicitSession:
     def abort_transaction(self) -> Any:
         """Abort; inside a handler, undo only the writes of this session's transaction."""
         return backend_of(self.client).run(self._abort())
+
+    def with_transaction(self, *args: Any, **kwargs: Any) -> Any:
+        """Run a callback in a transaction. All its attempts share one deadline, if any applies."""
+        return backend_of(self.client).run(self._with_transaction(*args, **kwargs))
+
+    def _with_transaction(self, *args: Any, **kwargs: Any) -> Steps[Any]:
+        client: Any = self.client
+        # Looked up on the class, because the in-memory client does not inherit the method.
+        with client.__class__._call_deadline(client):
+            return (yield partial(super().with_transaction, *args, **kwargs))  # type: ignore[misc]  # mixin
 
     def _start(self, *args: Any, **kwargs: Any) -> Steps[Any]:
         if self._inner is not None and not self._inner.is_open:

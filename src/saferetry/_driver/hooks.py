@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any
 
@@ -21,6 +21,10 @@ class ClientHooks:
 
     def _dispatch(self, operation: Operation) -> Any:
         """Run an operation; the async client returns an awaitable."""
+        raise NotImplementedError
+
+    def _call_deadline(self) -> AbstractContextManager[None]:
+        """Return a context in which all operations share the time of one call."""
         raise NotImplementedError
 
     def _init_background(self, *args: Any, **kwargs: Any) -> None:
