@@ -10,7 +10,7 @@ import itertools
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from pathlib import Path
 from typing import Protocol
 
@@ -32,6 +32,9 @@ class Damage:
     missing: int = 0
     doubled: int = 0
     out_of_order: int = 0
+
+    def __bool__(self) -> bool:
+        return any(astuple(self))
 
     def __str__(self) -> str:
         return f"{self.missing} missing, {self.doubled} doubled, {self.out_of_order} out of order"
@@ -90,7 +93,7 @@ class Report:
     @property
     def passed(self) -> bool:
         """Whether each message took effect once and in order, and no consumer exited or stalled."""
-        return self.damage == Damage() and not self.errors
+        return not self.damage and not self.errors
 
     def __str__(self) -> str:
         summary = f"{self.messages} messages: {self.damage}, {len(self.errors)} exits or stalls"
@@ -108,6 +111,7 @@ class Harness:
         kafka.create_topic(workload.name, _PARTITIONS)
         self.kafka = kafka
         self.workload = workload
+        self.folder = folder
         self.fleet = Fleet(folder, workload.command)
         self.traffic = Traffic(kafka.address, workload.name, _PARTITIONS, workload.progress)
 

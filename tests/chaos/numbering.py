@@ -28,6 +28,8 @@ class Numbering:
         folder: Where the consumers report their partitions.
     """
 
+    worker = "tests.kafka.worker"
+
     def __init__(
         self, mode: str, kafka: dict[str, Any], uri: str, client: MongoClient[Any], folder: Path
     ) -> None:
@@ -43,7 +45,7 @@ class Numbering:
     def command(self, member: str) -> list[str]:
         uri = f"{self._uri}&appName={member}"
         job = Job(self._mode, self.name, uri, self._kafka, str(self._folder / member))
-        return [sys.executable, "-m", "tests.kafka.worker", json.dumps(asdict(job))]
+        return [sys.executable, "-m", self.worker, json.dumps(asdict(job))]
 
     def assignment(self, member: str) -> list[int]:
         report = self._folder / member

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections import Counter
@@ -50,6 +51,7 @@ class Traffic:
         self._partitions = partitions
         self._progress = progress
         self._sent = 0
+        self._outage_end = -math.inf
         self._advanced_at = dict.fromkeys(range(partitions), time.monotonic())
         self._producer = Producer(
             {"bootstrap.servers": address, "enable.idempotence": True, "log_level": 0}
@@ -69,6 +71,13 @@ class Traffic:
         """Update `processed` and `longest_pause` in the background."""
         with _repeating(self._sample):
             yield
+
+    @contextmanager
+    def outage(self) -> Iterator[None]:
+        """Count no pause while a server without a replica is down."""
+        self._outage_end = math.inf
+        yield
+        self._outage_end = time.monotonic()
 
     def sent(self) -> Counter[int]:
         """Return the number of messages by partition, including those not yet acknowledged."""
@@ -100,7 +109,8 @@ class Traffic:
             self.processed = self._progress()
         now = time.monotonic()
         for partition, advanced_at in self._advanced_at.items():
-            self.longest_pause = max(self.longest_pause, now - advanced_at)
+            pause = now - max(advanced_at, self._outage_end)
+            self.longest_pause = max(self.longest_pause, pause)
             count = self.processed[partition]
             if count > before[partition] or count >= self.produced[partition]:
                 self._advanced_at[partition] = now

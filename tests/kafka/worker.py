@@ -75,6 +75,12 @@ def consume(job: Job) -> None:
     def handle(messages) -> None:
         write_effects(client[job.name], messages if isinstance(messages, list) else [messages])
 
+    run_and_report(app, job)
+
+
+def run_and_report(app: App, job: Job) -> None:
+    """Run an app, and keep reporting its partitions."""
+
     def keep_reporting() -> None:
         while True:
             names = [status["partition"] for status in app.health()]

@@ -24,6 +24,7 @@ from tests.support.kraft import KraftCluster
 _TIMEOUT = 60.0  # seconds
 
 # An operation, a resource type and a resource name, such as ("READ", "TOPIC", "orders").
+# A name that ends with "*" is a prefix.
 Permission = tuple[str, str, str]
 
 
@@ -62,10 +63,7 @@ class SecureBroker(Broker):
         scram = ScramCredentialInfo(ScramMechanism.SCRAM_SHA_512, 4096)
         credential = UserScramCredentialUpsertion(user, scram, password.encode())
         self.admin.alter_user_scram_credentials([credential])[user].result(_TIMEOUT)
-        acls = [
-            AclBinding(kind, name, "LITERAL", f"User:{user}", "*", operation, "ALLOW")
-            for operation, kind, name in permissions
-        ]
+        acls = [_allow(user, permission) for permission in permissions]
         for created in self.admin.create_acls(acls).values():
             created.result(_TIMEOUT)
         # The broker applies changes in order, so once it lists the ACLs it also knows the user.
@@ -79,6 +77,12 @@ class SecureBroker(Broker):
             "sasl.username": user,
             "sasl.password": password,
         }
+
+
+def _allow(user: str, permission: Permission) -> AclBinding:
+    operation, kind, name = permission
+    pattern = "PREFIXED" if name.endswith("*") else "LITERAL"
+    return AclBinding(kind, name.rstrip("*"), pattern, f"User:{user}", "*", operation, "ALLOW")
 
 
 def _keystore(certificate: trustme.LeafCert) -> bytes:
