@@ -61,6 +61,13 @@ class Probe:
         self._name = name
         self._problems: dict[str, _Problem] = {}
         self._heartbeat_due = math.inf
+        self._parts: list[Probe] = []
+
+    def add_part(self, name: str) -> Probe:
+        """Return a further loop's probe, which counts in this one's status and ends with it."""
+        part = Probe(self._app, name)
+        self._parts.append(part)
+        return part
 
     def heartbeat(self, timeout: float) -> None:
         """Count the loop as hanging unless it calls this again within `timeout` seconds."""
@@ -103,6 +110,9 @@ class Probe:
             reasons.append(f"{self._name} hangs")
         elif not self.has_started:
             reasons.append(f"{self._name} is starting")
+        for part in map(Probe.status, self._parts):
+            is_live &= part.live
+            reasons += part.problems
         return Status(live=is_live, ready=not reasons, problems=tuple(reasons))
 
 

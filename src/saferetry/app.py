@@ -6,7 +6,7 @@ import asyncio
 import uuid
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar, overload
 
 import pymongo
 
@@ -14,6 +14,7 @@ from saferetry import events
 from saferetry._driver.backend import backend_of
 from saferetry._driver.binding import install_binding
 from saferetry._driver.types import AnyClient
+from saferetry._host import Host
 from saferetry._idempotency.executor import run_once
 from saferetry._idempotency.former_keys import FormerKeyStore
 from saferetry._idempotency.handler import Exceptions, Handler
@@ -22,21 +23,21 @@ from saferetry._idempotency.model import Failure
 from saferetry._idempotency.store import RecordStore
 from saferetry._idempotency.wrapper import DecoratedFunction
 from saferetry._identity.keys import Key, batch_key
-from saferetry._kafka import lag
+from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.decoding import Decoder
 from saferetry._kafka.direct_call import DecodingInvocation
 from saferetry._kafka.stubs import is_stub
 from saferetry._kafka.topic import Topic
+from saferetry._outbox.backlog import measure
+from saferetry._outbox.calls import release_parked
+from saferetry._outbox.functions import AfterCommitFunction
 from saferetry._outbox.messages import GivenHeaders, Payload, new_message
 from saferetry._outbox.store import OutboxStore
 from saferetry._retry.client_state import state_of
 from saferetry._status import Probe, Probes, Status
-from saferetry._validation import extra, is_positive_int, require
+from saferetry._validation import is_positive_int, require
 from saferetry.client import AsyncMongoClient, MongoClient
 from saferetry.errors import ConfigurationError
-
-if TYPE_CHECKING:
-    from saferetry._kafka.runner import Runner
 
 __all__ = ["App"]
 
@@ -80,7 +81,8 @@ class App:
         self._database = database
         self._handlers: dict[str, Handler] = {}
         self._topics: list[Topic] = []
-        self._runners: list[Runner] = []
+        self._functions: dict[str, AfterCommitFunction] = {}
+        self._hosts: list[Host] = []
         self._probes = Probes(name)
         self._store: RecordStore | None = None
         self._outbox: OutboxStore  # set together with `_store`
@@ -109,6 +111,8 @@ class App:
                 "client's URI (mongodb://host/shop) or with App(..., database=...)"
             ) from None
         name_scope = f"{state_of(client).memory_server}/{database}"
+        for function in self._functions.values():
+            function.check_client(client)
         for handler in self._handlers.values():
             handler.check_client(client)
             handler.naming.claim(self.name, name_scope)
@@ -281,28 +285,89 @@ class App:
         outbox.stage(new_message(topic, value, key, headers), "app.publish")
         outbox.has_messages = True
 
-    def run(self, kafka: str | Mapping[str, Any], *, workers: int = 1) -> None:
-        """Consume the app's topics until SIGTERM, SIGINT or `stop`.
+    @overload
+    def after_commit(self, function: Callable[P, R], /) -> Callable[P, R]: ...
+
+    @overload
+    def after_commit(
+        self, /, *, name: str | None = ..., retry_for: float = ..., lease: float = ...
+    ) -> Callable[[Callable[P, R]], Callable[P, R]]: ...
+
+    def after_commit(
+        self,
+        function: Callable[..., Any] | None = None,
+        /,
+        *,
+        name: str | None = None,
+        retry_for: float = 43_200,
+        lease: float = 60,
+    ) -> Callable[..., Any]:
+        """Decorate a function whose calls take place only once the calling handler has committed.
+
+        A call is stored in the handler's transaction and returns None. `run` makes it at least
+        once. A parameter `idempotency_key` gets a string that is the same in each attempt.
+
+        Args:
+            function: the function, if the decorator has no parentheses.
+            name: the function's name in the outbox, for functions that are renamed or share a name.
+            retry_for: the seconds from the first attempt until a failing call is parked.
+            lease: the seconds after which an attempt counts as crashed, and another begins.
+
+        Raises:
+            ConfigurationError: the function or an option is unsuitable, or the name is taken.
+        """
+        if function is None:
+            return partial(self.after_commit, name=name, retry_for=retry_for, lease=lease)
+        deferred = AfterCommitFunction(function, name=name, retry_for=retry_for, lease=lease)
+        require(
+            deferred.name not in self._functions,
+            f"App {self.name!r} has an after-commit function {deferred.name!r} already, and one "
+            "would get the other's calls: rename one, or give it a name=...",
+        )
+        if self._store is not None:
+            deferred.check_client(self._store.client)
+        self._functions[deferred.name] = deferred
+
+        def record(_function: object, _instance: object, args: Any, kwargs: Any) -> object:
+            return deferred.record(self._require_outbox(), args, kwargs)
+
+        return DecoratedFunction(function, record)
+
+    def backlog(self) -> Any:
+        """Return what waits in the outbox. With an async client, await it.
+
+        Returns:
+            A dict with the disjoint counts `messages`, `calls` and `parked`, and with `oldest`:
+            the age in seconds of the oldest item that is not parked, or None.
+        """
+        return backend_of(self.client).run(measure(self._require_outbox()))
+
+    def retry_parked(self) -> Any:
+        """Release the parked calls, and return their number. With an async client, await it."""
+        return backend_of(self.client).run(release_parked(self._require_outbox()))
+
+    def run(self, kafka: str | Mapping[str, Any] | None = None, *, workers: int = 1) -> None:
+        """Consume the app's topics and deliver its outbox, until SIGTERM, SIGINT or `stop`.
 
         Outside the main thread, as in `await asyncio.to_thread(app.run, kafka)`, it installs no
         signal handlers: call `stop` from your own.
 
         Args:
             kafka: "host:port", or a librdkafka configuration. The app's name is the consumer group.
-                `auto.offset.reset` defaults to "earliest".
-            workers: how many partitions are processed concurrently.
+                `auto.offset.reset` defaults to "earliest". Without it, only after-commit calls run.
+            workers: how many partitions, and how many after-commit calls, are processed at a time.
 
         Raises:
             ConfigurationError: the app or the configuration is invalid.
             SafeRetryError: the consumer cannot continue. The message gives the offset and remedy.
         """
-        with self._probes.watch("the consumer") as probe:
-            self._consume(kafka, workers, probe)
+        with self._probes.watch("the consumer" if self._topics else "run") as probe:
+            self._run(kafka, workers, probe)
 
     def stop(self) -> None:
         """Ask every `run` of this app to return. Thread-safe."""
-        for runner in tuple(self._runners):
-            runner.stop()
+        for host in tuple(self._hosts):
+            host.stop()
 
     def status(self) -> Status:
         """Return the app's liveness and readiness, for probes. Thread-safe, and without any I/O."""
@@ -317,13 +382,11 @@ class App:
             flight, or None), `rests` (whether it is paused after an error) and `moved` (seconds
             since its offset was last stored or confirmed).
         """
-        return [partition for runner in tuple(self._runners) for partition in runner.health()]
+        return [partition for host in tuple(self._hosts) for partition in host.health()]
 
-    def _consume(self, kafka: str | Mapping[str, Any], workers: int, probe: Probe) -> None:
-        with extra("kafka"):
-            from saferetry._kafka.runner import Runner  # noqa: PLC0415 - optional dependency
+    def _run(self, kafka: str | Mapping[str, Any] | None, workers: int, probe: Probe) -> None:
         require(
-            isinstance(kafka, str | Mapping),
+            isinstance(kafka, str | Mapping | None),
             f'app.run(kafka) takes "host:port" or a dict of settings, not {kafka!r}',
         )
         require(
@@ -331,24 +394,24 @@ class App:
             f"app.run: workers must be a positive integer, not {workers!r}",
         )
         require(
-            self._topics,
-            f"App {self.name!r} has no topic: decorate a function with @app.topic(...)",
+            kafka is not None or self._functions,
+            f"App {self.name!r} has no @app.after_commit function, so app.run needs Kafka: pass "
+            '"host:port" or a dict of settings',
         )
         require(
             asyncio._get_running_loop() is None,
             "app.run would block this event loop: await asyncio.to_thread(app.run, kafka)",
         )
-        store = self._require_store()
-        runner = Runner(self.name, store.client, store, self._topics, kafka, workers)
-        self._runners.append(runner)
+        config = None if kafka is None else KafkaConfig(self.name, kafka)
+        host = Host(self._require_store(), self._outbox, self._topics, self._functions, workers)
+        self._hosts.append(host)
         try:
-            with lag.reporting(self.name, runner.health_with_known_lag):
-                runner.run(probe)
+            host.run(config, probe)
         except BaseException as exc:
             events.emit("stopped", app=self.name, handler=None, seconds=0.0, exc=exc)
             raise
         finally:
-            self._runners.remove(runner)
+            self._hosts.remove(host)
 
     def _register(self, handler: Handler, decoder: Decoder | None = None) -> Callable[..., Any]:
         """Add a handler, and return the wrapper that routes its calls to `_call`."""

@@ -2,17 +2,20 @@
 
 Both get the same metrics: `saferetry_events_total` by kind, app, handler and error type (see
 `events.Event`), `saferetry_record_seconds`, the duration of the handler calls that committed, and
-`saferetry_consumer_lag` for each Kafka partition that is assigned to this process.
-Alert on the kinds "gave_up", "failed", "paused" and "stopped".
+`saferetry_consumer_lag` for each Kafka partition that is assigned to this process. In `App.run`,
+`saferetry_outbox_items` and `saferetry_outbox_oldest_seconds` follow `App.backlog`.
+Alert on the kinds "gave_up", "failed", "paused", "blocked", "parked" and "stopped".
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from saferetry import _tracing, events
 from saferetry._kafka import lag
+from saferetry._outbox import backlog
 from saferetry._validation import extra
 
 if TYPE_CHECKING:
@@ -25,7 +28,39 @@ _Labels = dict[str, str]
 _BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)  # seconds
 _EVENTS_HELP = "Retries and outcomes of operations and handlers"
 _DURATION_HELP = "Time from a handler's call to its commit"
-_LAG_HELP = "Offsets between the stored one and the last known end of the partition"
+
+
+class _Gauge(NamedTuple):
+    """A gauge with its OpenTelemetry name, whose `read` returns a value for each set of labels."""
+
+    name: str
+    description: str
+    labels: tuple[str, ...]
+    read: Callable[[], Mapping[Any, float]]
+    is_seconds: bool = False
+
+
+_GAUGES = (
+    _Gauge(
+        "saferetry.consumer.lag",
+        "Offsets between the stored one and the last known end of the partition",
+        lag.Labels._fields,
+        lag.snapshot,
+    ),
+    _Gauge(
+        "saferetry.outbox.items",
+        "Messages, calls and parked calls in the outbox",
+        ("app", "kind"),
+        backlog.gauges.counts,
+    ),
+    _Gauge(
+        "saferetry.outbox.oldest",
+        "Age of the oldest item in the outbox that is not parked",
+        ("app",),
+        backlog.gauges.ages,
+        is_seconds=True,
+    ),
+)
 
 
 def to_prometheus(registry: CollectorRegistry | None = None) -> None:
@@ -42,17 +77,17 @@ def to_prometheus(registry: CollectorRegistry | None = None) -> None:
         from prometheus_client import REGISTRY, Counter, Histogram  # noqa: PLC0415 - optional
         from prometheus_client.core import GaugeMetricFamily  # noqa: PLC0415 - optional
 
-    class LagCollector:
-        def collect(self) -> list[GaugeMetricFamily]:
-            gauge = GaugeMetricFamily(
-                "saferetry_consumer_lag", _LAG_HELP, labels=lag.Labels._fields
-            )
-            for labels, value in lag.snapshot().items():
-                gauge.add_metric(labels, value)
-            return [gauge]
+    class GaugeCollector:
+        def collect(self) -> Iterator[GaugeMetricFamily]:
+            for gauge in _GAUGES:
+                name = gauge.name.replace(".", "_") + ("_seconds" if gauge.is_seconds else "")
+                family = GaugeMetricFamily(name, gauge.description, labels=gauge.labels)
+                for labels, value in gauge.read().items():
+                    family.add_metric(labels, value)
+                yield family
 
     registry = registry or REGISTRY
-    registry.register(LagCollector())
+    registry.register(GaugeCollector())
     counter = Counter(
         "saferetry_events", _EVENTS_HELP, ("kind", "app", "handler", "error"), registry=registry
     )
@@ -78,11 +113,20 @@ def to_opentelemetry(meter: Meter | None = None) -> None:
     with extra("otel"):
         from opentelemetry.metrics import Observation, get_meter  # noqa: PLC0415 - optional
 
-    def observe_lag(_options: CallbackOptions) -> list[Observation]:
-        return [Observation(value, labels._asdict()) for labels, value in lag.snapshot().items()]
+    def observe(gauge: _Gauge, _options: CallbackOptions) -> list[Observation]:
+        return [
+            Observation(value, dict(zip(gauge.labels, labels, strict=True)))
+            for labels, value in gauge.read().items()
+        ]
 
     meter = meter or get_meter("saferetry")
-    meter.create_observable_gauge("saferetry.consumer.lag", [observe_lag], description=_LAG_HELP)
+    for gauge in _GAUGES:
+        meter.create_observable_gauge(
+            gauge.name,
+            [partial(observe, gauge)],
+            unit="s" if gauge.is_seconds else "",
+            description=gauge.description,
+        )
     counter = meter.create_counter("saferetry.events", description=_EVENTS_HELP)
     histogram = meter.create_histogram(
         "saferetry.record",
@@ -100,7 +144,7 @@ def trace_messages(tracer_provider: TracerProvider | None = None) -> None:
     """Record an OpenTelemetry span for each attempt at a Kafka message; it needs the extra `otel`.
 
     The span continues the trace in the message's headers, is current while the handler runs, and
-    ends with the transaction.
+    ends with the transaction. Published messages and after-commit calls carry the trace on.
 
     Args:
         tracer_provider: by default the global one.
@@ -116,3 +160,4 @@ def _export(count: Callable[[_Labels], None], observe: Callable[[_Labels, float]
             observe(labels, event.seconds)
 
     events.listen(on_event)
+    backlog.gauges.is_exported = True

@@ -74,9 +74,9 @@ def test_standalone_server_is_rejected_before_any_message_fails(
     assert shop.dead_letters(1, timeout=2) == []
 
 
-def test_app_without_a_client_or_a_topic_is_rejected(kafka: Broker, shop: Shop) -> None:
-    with pytest.raises(ConfigurationError, match="@app.topic"):
-        shop.run(shop.app())
+def test_app_without_a_client_or_any_work_is_rejected(kafka: Broker, shop: Shop) -> None:
+    with pytest.raises(ConfigurationError, match="needs Kafka"):
+        shop.app().run()
     app = App(shop.name)
 
     @app.topic(shop.name)

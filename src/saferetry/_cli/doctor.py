@@ -23,13 +23,18 @@ from saferetry._driver.topology import is_standalone
 from saferetry._error_codes import Code
 from saferetry._idempotency.store import COLLECTION as RECORDS_COLLECTION
 from saferetry._kafka.offsets import COLLECTION as OFFSETS_COLLECTION
+from saferetry._outbox.backlog import measure
+from saferetry._outbox.store import COLLECTION as OUTBOX_COLLECTION
+from saferetry._outbox.store import OutboxStore
 from saferetry._retry.client_state import state_of
+from saferetry._steps import run
 from saferetry._validation import extra
 from saferetry.client import MongoClient
 
 _Document = dict[str, Any]
 
 _TIMEOUT_SECONDS = 10.0
+_MAX_BACKLOG_SECONDS = 60.0
 # An `_id` of the right shape for each collection, to ask mongos how it would route a lookup.
 _SAMPLE_IDS: dict[str, _Document] = {
     RECORDS_COLLECTION: {"app": "", "handler": "", "key": ""},
@@ -98,6 +103,7 @@ def examine(
             yield from _check_default_database(client)
             yield _check_privileges(database)
             yield _check_record_expiry(database, state_of(client).settings.keep_days)
+            yield from _check_outbox(database)
             if _is_mongos(hello):
                 yield from _check_sharding(database)
             if with_probe:
@@ -313,6 +319,41 @@ def _describe_records(database: Database[_Document]) -> str:
     except OperationFailure as exc:
         return f"{records}, size unknown (collStats: {_code_name(exc)})"
     return f"{stats.get('count', 0):,} {records}, {stats.get('storageSize', 0) / 1e6:,.1f} MB"
+
+
+def _check_outbox(database: Database[_Document]) -> Iterator[Finding]:
+    """Yield a finding for each app that has anything in the outbox."""
+    try:
+        apps = database[OUTBOX_COLLECTION].distinct("app")
+    except OperationFailure as exc:
+        if exc.code != Code.UNAUTHORIZED:
+            raise
+        return  # an app without an outbox needs no privilege on it
+    for app in apps:
+        yield _check_backlog(OutboxStore(app, database.client, database.name), database)
+
+
+def _check_backlog(store: OutboxStore, database: Database[_Document]) -> Finding:
+    backlog = run(measure(store))
+    oldest = backlog["oldest"] or 0.0
+    found = (
+        f"{store.app} has {backlog['messages']:,} messages and {backlog['calls']:,} calls waiting "
+        f"for up to {oldest:,.0f} s, and {backlog['parked']:,} parked calls"
+    )
+    changes = []
+    if oldest > _MAX_BACKLOG_SECONDS:
+        is_failing = {"app": store.app, "error": {"$exists": True}, "parked": None}
+        failing = database[OUTBOX_COLLECTION].find_one(is_failing, ["topic", "call", "error"])
+        if failing is not None:
+            subject = failing.get("topic") or failing["call"]
+            changes.append(f"fix the cause of {failing['error']} for {subject}")
+        elif backlog["messages"]:
+            changes.append("no relay is keeping up: check that app.run(kafka) runs and is ready")
+        else:
+            changes.append("check that app.run() runs with these functions and enough workers")
+    if backlog["parked"]:
+        changes.append("fix the error of the parked calls, then call app.retry_parked()")
+    return Finding("outbox", found, "; ".join(changes), is_wrong=bool(changes))
 
 
 def _check_sharding(database: Database[_Document]) -> Iterator[Finding]:

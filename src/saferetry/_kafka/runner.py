@@ -1,15 +1,12 @@
-"""The life cycle of one `App.run`: startup, worker threads, signals and shutdown."""
+"""The life cycle of the consumer: startup, worker threads and shutdown."""
 
 from __future__ import annotations
 
-import contextlib
-import signal
 import threading
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable
 
-from saferetry._driver.types import AnyClient
 from saferetry._idempotency.store import RecordStore
-from saferetry._kafka.blocking import step_runner_for
+from saferetry._kafka.blocking import StepRunner
 from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.consumer import GroupConsumer
 from saferetry._kafka.offsets import offsets_collection
@@ -27,39 +24,36 @@ class Runner:
     """Consumes an app's topics: the calling thread polls, and worker threads run the handlers.
 
     Args:
-        app: The app's name, which is also its consumer group.
-        client: The app's MongoDB client.
+        config: The user's Kafka settings.
         records: The app's idempotency records. Offsets are stored in the same database.
         topics: The topics to consume.
-        kafka: "host:port", or librdkafka settings.
         workers: The number of partitions that can be processed concurrently.
-
-    Raises:
-        ConfigurationError: `group.id` differs from the app's name.
+        run_steps: Runs operations on the app's client.
+        stopping: Ends the run when it is set.
     """
 
     def __init__(
         self,
-        app: str,
-        client: AnyClient,
+        config: KafkaConfig,
         records: RecordStore,
         topics: Iterable[Topic],
-        kafka: str | Mapping[str, object],
         workers: int,
+        run_steps: StepRunner,
+        stopping: threading.Event,
     ) -> None:
-        self._config = KafkaConfig(app, kafka)
-        self._client = client
+        self._config = config
+        self._client = records.client
         self._records = records
         self._topics = tuple(topics)
         self._worker_count = workers
-        self._run_steps = step_runner_for(client)
-        self._collection = offsets_collection(client, records.database)
-        self._stopping = threading.Event()
+        self._run_steps = run_steps
+        self._collection = offsets_collection(records.client, records.database)
+        self._stopping = stopping
         self._consumer: GroupConsumer | None = None
         self._error: BaseException | None = None
 
     def run(self, probe: Probe) -> None:
-        """Consume until `stop` is called, SIGTERM or SIGINT arrives, or any thread fails.
+        """Consume until `stopping` is set or any thread fails.
 
         Args:
             probe: Is told whether the consumer can work.
@@ -67,28 +61,27 @@ class Runner:
         Raises:
             SafeRetryError: The consumer cannot continue; the error says where, and what to do.
         """
-        with self._stop_on_signals():
-            consumer = GroupConsumer(
-                self._config,
-                self._topics,
-                self._client,
-                self._collection,
-                self._run_steps,
-                self._stopping,
-                probe,
-            )
-            self._consumer = consumer
-            try:
-                self._prepare_storage()
-                consumer.subscribe()
-                self._start_workers(consumer)
-                consumer.poll_until_stopped()
-            except BaseException as exc:  # noqa: BLE001 - raised after the shutdown
-                is_interrupted_retry = self._stopping.is_set() and is_retryable(exc)
-                if not is_interrupted_retry:
-                    self._error = exc
-            self.stop()
-            consumer.close()
+        consumer = GroupConsumer(
+            self._config,
+            self._topics,
+            self._client,
+            self._collection,
+            self._run_steps,
+            self._stopping,
+            probe,
+        )
+        self._consumer = consumer
+        try:
+            self._prepare_storage()
+            consumer.subscribe()
+            self._start_workers(consumer)
+            consumer.poll_until_stopped()
+        except BaseException as exc:  # noqa: BLE001 - raised after the shutdown
+            is_interrupted_retry = self._stopping.is_set() and is_retryable(exc)
+            if not is_interrupted_retry:
+                self._error = exc
+        self.stop()
+        consumer.close()
         if self._error is not None:
             raise self._error
 
@@ -106,16 +99,6 @@ class Runner:
         """Like `health`, without the partitions for which a gauge would show a false 0."""
         partitions = () if self._consumer is None else self._consumer.partitions()
         return [partition.health() for partition in partitions if partition.lag is not None]
-
-    @contextlib.contextmanager
-    def _stop_on_signals(self) -> Iterator[None]:
-        """Make SIGTERM and SIGINT call `stop`. Python allows this only in the main thread."""
-        with contextlib.ExitStack() as stack:
-            if threading.current_thread() is threading.main_thread():
-                for number in (signal.SIGTERM, signal.SIGINT):
-                    previous = signal.signal(number, lambda *_: self.stop())
-                    stack.callback(signal.signal, number, previous)
-            yield
 
     def _prepare_storage(self) -> None:
         """Set up the idempotency records, which also rejects standalones, and the streaks."""

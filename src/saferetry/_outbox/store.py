@@ -22,6 +22,7 @@ import datetime as dt
 import time
 import uuid
 from collections.abc import Sequence
+from typing import TypeVar
 
 from bson import ObjectId, Timestamp
 from pymongo import IndexModel
@@ -29,6 +30,8 @@ from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
 from pymongo.write_concern import WriteConcern
 
+from saferetry import events
+from saferetry._deadline import Deadline
 from saferetry._driver.binding import current_transaction
 from saferetry._driver.types import AnyClient, AnySession, Document, in_session
 from saferetry._retry.client_state import state_of
@@ -38,13 +41,27 @@ from saferetry._transaction.base import Transaction
 from saferetry._transaction.staging import Destination
 from saferetry.errors import RefusedInRecordError
 
+T = TypeVar("T")
+
 COLLECTION = "saferetry_outbox"
 
+# Filters that the indexes support, together with `app`.
+IS_MESSAGE: dict[str, object] = {"topic": {"$gt": ""}}
+IS_WAITING_CALL: dict[str, object] = {"due": {"$exists": True}}
+IS_PARKED: dict[str, object] = {"topic": None, "parked": {"$exists": True}}
+
+_BACKGROUND_TIMEOUT = 30.0  # seconds
 _INDEXES = (
     IndexModel(["app", "topic", "ts"]),
-    IndexModel(["app", "due"], partialFilterExpression={"due": {"$exists": True}}),
+    IndexModel(["app", "due"], partialFilterExpression=IS_WAITING_CALL),
 )
 _SERVER_TIME = Timestamp(0, 0)  # the server replaces it with its logical clock
+
+
+def in_background(steps: Steps[T]) -> Steps[T]:
+    """Run a loop's own operations, which need a deadline and are not the application's events."""
+    with Deadline(_BACKGROUND_TIMEOUT), events.suppressed():
+        return (yield from steps)
 
 
 class OutboxStore(Destination):
@@ -56,6 +73,7 @@ class OutboxStore(Destination):
         database: the name of the database.
         collection: reads from the primary, and reads and writes with majority concern.
         has_messages: whether this process knows that the app publishes.
+        order: the `sort` for the oldest item first. In memory, that is the natural order.
     """
 
     def __init__(self, app: str, client: AnyClient, database: str) -> None:
@@ -70,6 +88,7 @@ class OutboxStore(Destination):
             write_concern=WriteConcern("majority"),
         )
         self.has_messages = False
+        self.order = None if state_of(client).memory_server else [("ts", 1)]
         self._is_prepared = False
 
     def stage(self, item: Document, caller: str) -> None:
@@ -90,8 +109,9 @@ class OutboxStore(Destination):
                 "asyncio.to_thread(f), pool.submit(copy_context().run, f)"
             )
         if transaction.session.client is not self.client:
-            raise transaction.refuse(
-                f"{caller} of an app with another client", "use the handler's own app"
+            raise RefusedInRecordError(
+                f"{caller} needs a handler's transaction on the client of the app {self.app!r}, "
+                "not on another client"
             )
         transaction.stage(self, item)
 

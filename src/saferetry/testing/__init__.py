@@ -1,5 +1,6 @@
 """Tools for testing your handlers: an in-memory client, messages, redelivery and lost replies."""
 
+from saferetry.testing._drain import PublishedMessage, drain
 from saferetry.testing._feed import feed, feed_async
 from saferetry.testing._lost_replies import lose_reply
 from saferetry.testing._messages import DeadLetter, make_message
@@ -10,7 +11,9 @@ __all__ = [
     "AsyncMockClient",
     "DeadLetter",
     "MockClient",
+    "PublishedMessage",
     "deliver_twice",
+    "drain",
     "feed",
     "feed_async",
     "lose_reply",

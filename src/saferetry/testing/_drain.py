@@ -1,0 +1,75 @@
+"""Empties an app's outbox without `App.run` or a broker."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from saferetry._driver.backend import backend_of
+from saferetry._driver.binding import current_transaction
+from saferetry._outbox.store import IS_MESSAGE, IS_WAITING_CALL, OutboxStore
+from saferetry._steps import Steps
+from saferetry._transaction.budget import RetryBudget
+from saferetry.app import App
+from saferetry.testing._mock_client import MockClient
+
+
+@dataclass(frozen=True, slots=True)
+class PublishedMessage:
+    """A message that the relay would have sent, with `id` in the further header `saferetry-id`."""
+
+    id: str
+    topic: str
+    key: bytes | None
+    value: bytes | None
+    headers: list[tuple[str, bytes | None]]
+
+
+def drain(app: App) -> Any:
+    """Run the pending after-commit calls, then remove the pending messages and return them.
+
+    Calls run in order, without backoff. An exception propagates, and its call stays pending.
+
+    Returns:
+        A list of `PublishedMessage` in order; with an async client, an awaitable of it.
+
+    Example:
+        place("order-1")
+        assert [message.topic for message in drain(app)] == ["orders.placed"]
+    """
+    store = app._require_outbox()
+    return backend_of(store.client).run(_drain(app, store))
+
+
+def _drain(app: App, store: OutboxStore) -> Steps[list[PublishedMessage]]:
+    yield from _run_calls(app, store)
+    collection = store.collection
+    messages = yield collection.find({"app": app.name, **IS_MESSAGE}, sort=store.order).to_list
+    yield partial(collection.delete_many, {"_id": {"$in": [each["_id"] for each in messages]}})
+    return [
+        PublishedMessage(
+            id=message["id"],
+            topic=message["topic"],
+            key=message["key"],
+            value=message["value"],
+            headers=[(name, value) for name, value in message["headers"]],
+        )
+        for message in messages
+    ]
+
+
+def _run_calls(app: App, store: OutboxStore) -> Steps[None]:
+    """Run all calls, including those that they record through further handlers."""
+    is_pending = {"app": app.name, "call": {"$in": list(app._functions)}, **IS_WAITING_CALL}
+    guard = None
+    if isinstance(store.client, MockClient):
+        # Nothing joins the transaction of an unrelated client, but it refuses real clients.
+        guard = MockClient()._new_transaction("", RetryBudget(0.0))
+    token = current_transaction.set(guard)
+    try:
+        while call := (yield partial(store.collection.find_one, is_pending, sort=store.order)):
+            yield from app._functions[call["call"]].call(call)
+            yield partial(store.collection.delete_one, {"_id": call["_id"]})
+    finally:
+        current_transaction.reset(token)

@@ -1,0 +1,68 @@
+"""The outbox in metrics, traces and the doctor."""
+
+from bson import Timestamp
+from opentelemetry.sdk.trace import TracerProvider
+from prometheus_client import CollectorRegistry
+
+from saferetry import metrics
+from saferetry._cli.doctor import examine
+from saferetry.testing import drain
+from tests.kafka.test_telemetry import finished_spans
+from tests.outbox.running import committing, running
+from tests.support.driving import done
+from tests.support.service import sync_only
+
+__all__ = ["finished_spans"]
+
+OLD = {"$set": {"ts": Timestamp(1, 1)}}
+
+
+async def test_gauges_show_the_backlog_during_a_run(service, monkeypatch):
+    monkeypatch.setattr("saferetry.events._listeners", set())
+    monkeypatch.setattr("saferetry._outbox.backlog.gauges.is_exported", False)
+    registry = CollectorRegistry()
+    metrics.to_prometheus(registry)
+    service.app.after_commit(lambda: None)
+    await committing(service)(service.app.publish, "events", "a")
+    service.plain_db.saferetry_outbox.update_one({}, OLD)
+
+    def gauge(name, **labels):
+        labels["app"] = service.app.name
+        return registry.get_sample_value(f"saferetry_outbox_{name}", labels)
+
+    async with running(service) as until:
+        await until(lambda: gauge("items", kind="messages") == 1)
+        assert gauge("oldest_seconds") > 3_600
+    assert gauge("oldest_seconds") is None
+
+
+async def test_messages_and_calls_continue_the_handlers_trace(service, finished_spans):
+    commit = committing(service)
+    tracer = TracerProvider(shutdown_on_exit=False).get_tracer("test")
+    with tracer.start_as_current_span("request") as request:
+        await commit(service.app.publish, "events", "a", headers={"traceparent": "forwarded"})
+        await commit(service.app.after_commit(lambda: None))
+    (message,) = await done(drain(service.app))
+    ((name, value),) = message.headers
+    assert name == "traceparent"
+    assert f"{request.context.span_id:016x}" in value.decode()
+    assert [span.parent.span_id for span in finished_spans()] == [request.context.span_id]
+
+
+@sync_only
+async def test_doctor_notices_a_missing_relay_a_blocked_topic_and_a_parked_call(service):
+    def advice():
+        findings = examine(service.proxy.uri(service.plain_db.name))
+        return "".join(each.change for each in findings if each.topic == "outbox")
+
+    outbox = service.plain_db.saferetry_outbox
+    commit = committing(service)
+    await commit(service.app.publish, "events", "a")
+    await commit(service.app.after_commit(lambda: None))
+    assert not advice()
+    outbox.update_one({"topic": "events"}, OLD)
+    assert "no relay" in advice()
+    outbox.update_one({"topic": "events"}, {"$set": {"error": "MSG_SIZE_TOO_LARGE"}})
+    assert "MSG_SIZE_TOO_LARGE for events" in advice()
+    outbox.update_one({"topic": None}, {"$rename": {"due": "parked"}})
+    assert "retry_parked" in advice()
