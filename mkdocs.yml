@@ -29,6 +29,7 @@ nav:
       - kafka-deployment.md
       - typed-messages.md
       - dead-letters.md
+      - outbox.md
       - deadlines.md
       - testing.md
       - operations.md

@@ -1,5 +1,6 @@
 """The outbox is created on first use, also by a transaction that writes to another shard."""
 
+from saferetry._cli.doctor import _check_outbox
 from saferetry.testing import drain
 from tests.outbox.running import running
 from tests.support.driving import done
@@ -26,3 +27,10 @@ async def test_a_cross_shard_handler_publishes_and_calls_once(service, shard):
     assert (await done(service.app.backlog()))["messages"] == 2
     assert [message.value for message in await done(drain(service.app))] == [b"a", b"b"]
     assert sorted(sent) == service.stored() == ["a", "b"]
+
+
+def test_doctor_notices_a_sharded_outbox(admin, database_name, shard):
+    assert not list(_check_outbox(admin[database_name], is_mongos=True))
+    shard("saferetry_outbox")
+    (finding,) = _check_outbox(admin[database_name], is_mongos=True)
+    assert finding.is_wrong

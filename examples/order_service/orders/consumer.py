@@ -9,7 +9,7 @@ from saferetry import MongoClient
 
 
 def main() -> None:
-    """Book payments until SIGTERM or Ctrl-C."""
+    """Book payments and deliver the outbox until SIGTERM or Ctrl-C."""
     logging.basicConfig(level=logging.INFO)
     with MongoClient[dict[str, Any]](os.environ["MONGODB_URI"]) as client:
         app.client = client

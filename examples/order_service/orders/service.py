@@ -1,5 +1,6 @@
 """The business logic. Each decorated function is one transaction that takes effect once."""
 
+import logging
 from typing import Any
 from uuid import uuid4
 
@@ -36,6 +37,12 @@ def find_order(customer: str, order_id: str) -> Order | None:
     return None if document is None else Order(id=order_id, **document)
 
 
+@app.after_commit
+def send_confirmation(order: Order, *, idempotency_key: str = "") -> None:
+    """Stand in for a mail provider, which would ignore a repeat of the key."""
+    logging.getLogger(__name__).info("confirming order %s (%s)", order.id, idempotency_key)
+
+
 # With the customer in the key, nobody gets another's order by guessing a request ID.
 @app.once(key=("customer", "request_id"))
 def place_order(customer: str, request_id: str, cart: Cart) -> Order:
@@ -53,13 +60,14 @@ def place_order(customer: str, request_id: str, cart: Cart) -> Order:
     database().orders.insert_one(
         {"_id": order.id, "request_id": request_id, **order.model_dump(exclude={"id"})}
     )
+    send_confirmation(order)
     return order
 
 
 # The consumer recognises a redelivery. This key also covers a payment that is published twice.
 @app.once(key="payment.id")
 def book_payment(payment: Payment) -> None:
-    """Add a payment to its order."""
+    """Add a payment to its order, and announce the order once it is paid in full."""
     orders = database().orders
     order = orders.find_one_and_update(
         {"_id": payment.order_id},
@@ -68,8 +76,10 @@ def book_payment(payment: Payment) -> None:
     )
     if order is None:
         raise UnknownOrderError(payment.order_id)
-    if order["paid"] >= order["total"]:
+    if order["status"] == "open" and order["paid"] >= order["total"]:
         orders.update_one({"_id": payment.order_id}, {"$set": {"status": "paid"}})
+        paid = Order(id=payment.order_id, **{**order, "status": "paid"})
+        app.publish("orders.paid", paid.model_dump_json(), key=paid.id)
 
 
 @app.topic("payments", value=Payment, together=50, dead_letters="payments.dead")

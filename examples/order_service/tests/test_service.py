@@ -13,7 +13,7 @@ from orders.service import (
     place_order,
     save_product,
 )
-from saferetry.testing import MockClient, deliver_twice, feed
+from saferetry.testing import MockClient, deliver_twice, drain, feed
 
 TWO_BOOKS = Line(sku="book", quantity=2)
 
@@ -56,6 +56,17 @@ def test_payment_that_is_published_twice_is_booked_once(order: Order) -> None:
     half = Payment(id="payment-1", order_id=order.id, amount=1_500)
     assert feed(app, "payments", half, half) == []
     assert balance(order) == ("open", 1_500)
+
+
+def test_order_is_confirmed_and_announced_once(
+    order: Order, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO")
+    payment = Payment(id="payment-1", order_id=order.id, amount=3_000)
+    feed(app, "payments", payment, payment)
+    (event,) = drain(app)
+    assert Order.model_validate_json(event.value) == find_order("ann", order.id)
+    assert caplog.text.count(f"confirming order {order.id}") == 1
 
 
 def test_bad_payments_are_dead_lettered_and_the_next_is_booked(order: Order) -> None:

@@ -103,7 +103,7 @@ def examine(
             yield from _check_default_database(client)
             yield _check_privileges(database)
             yield _check_record_expiry(database, state_of(client).settings.keep_days)
-            yield from _check_outbox(database)
+            yield from _check_outbox(database, is_mongos=_is_mongos(hello))
             if _is_mongos(hello):
                 yield from _check_sharding(database)
             if with_probe:
@@ -321,7 +321,7 @@ def _describe_records(database: Database[_Document]) -> str:
     return f"{stats.get('count', 0):,} {records}, {stats.get('storageSize', 0) / 1e6:,.1f} MB"
 
 
-def _check_outbox(database: Database[_Document]) -> Iterator[Finding]:
+def _check_outbox(database: Database[_Document], *, is_mongos: bool) -> Iterator[Finding]:
     """Yield a finding for each app that has anything in the outbox."""
     try:
         apps = database[OUTBOX_COLLECTION].distinct("app")
@@ -329,6 +329,13 @@ def _check_outbox(database: Database[_Document]) -> Iterator[Finding]:
         if exc.code != Code.UNAUTHORIZED:
             raise
         return  # an app without an outbox needs no privilege on it
+    if is_mongos and _count_targeted_shards(database, OUTBOX_COLLECTION, {}) > 1:
+        yield Finding(
+            "outbox",
+            f"{OUTBOX_COLLECTION} spans several shards: messages may be sent out of order",
+            "unshard it, or drop it once it is empty and the apps are stopped",
+            is_wrong=True,
+        )
     for app in apps:
         yield _check_backlog(OutboxStore(app, database.client, database.name), database)
 
@@ -382,7 +389,11 @@ def _check_routers(client: pymongo.MongoClient[_Document]) -> Finding:
 def _check_shard_keys(database: Database[_Document]) -> Finding:
     """Check that `_id` determines the shard, because it is unique only within a shard."""
     try:
-        scattered = [name for name in _SAMPLE_IDS if _count_targeted_shards(database, name) > 1]
+        scattered = [
+            name
+            for name, sample in _SAMPLE_IDS.items()
+            if _count_targeted_shards(database, name, {"_id": sample}) > 1
+        ]
     except OperationFailure as exc:
         return Finding("shard keys", f"unknown (explain: {_code_name(exc)})")
     if not scattered:
@@ -398,9 +409,9 @@ def _check_shard_keys(database: Database[_Document]) -> Finding:
     )
 
 
-def _count_targeted_shards(database: Database[_Document], collection: str) -> int:
-    """Explain a lookup by `_id`. Unlike reading the shard key, that needs only `find`."""
-    lookup = {"find": collection, "filter": {"_id": _SAMPLE_IDS[collection]}}
+def _count_targeted_shards(database: Database[_Document], collection: str, query: _Document) -> int:
+    """Explain a query. Unlike reading the shard key, that needs only `find`."""
+    lookup = {"find": collection, "filter": query}
     explanation = database.command("explain", lookup, verbosity="queryPlanner")
     return len(explanation["queryPlanner"]["winningPlan"].get("shards", ()))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 import time
 import uuid
 from collections.abc import Callable, Iterator
@@ -24,6 +25,8 @@ from saferetry._demo.proxy import Proxy
 
 Library = Literal["PyMongo", "saferetry"]
 
+_DELIVERY_TIMEOUT = 60.0  # seconds
+
 
 class Shop:
     """The example application's database access, through either PyMongo or saferetry.
@@ -32,19 +35,36 @@ class Shop:
         client: The chosen library's `MongoClient`.
         db: The URI's default database.
         once: saferetry's `@app.once`, or a no-op decorator with PyMongo.
+        after_commit: Likewise for `@app.after_commit`.
     """
 
     def __init__(self, uri: str, library: Library) -> None:
         self._arguments = (uri, library)
         self.client: pymongo.MongoClient[dict[str, Any]]
         self.once: Callable[..., Callable[[Any], Any]]
+        self.after_commit: Callable[..., Callable[[Any], Any]]
+        self._app: saferetry.App | None = None
         if library == "saferetry":
             self.client = saferetry.MongoClient(uri)
-            self.once = saferetry.App("shop", self.client).once
+            self._app = saferetry.App("shop", self.client)
+            self.once = self._app.once
+            self.after_commit = self._app.after_commit
         else:
             self.client = pymongo.MongoClient(uri)
-            self.once = lambda **_key: lambda function: function
+            self.once = self.after_commit = lambda **_options: lambda function: function
         self.db = self.client.get_default_database()
+
+    def finish_calls(self) -> None:
+        """Run the pending after-commit calls. With PyMongo they have run at once."""
+        if self._app is None:
+            return
+        worker = threading.Thread(target=self._app.run, daemon=True)
+        worker.start()
+        deadline = time.monotonic() + _DELIVERY_TIMEOUT
+        while worker.is_alive():
+            if not self._app.backlog()["calls"] or time.monotonic() > deadline:
+                self._app.stop()
+            worker.join(0.1)
 
     def __reduce__(self) -> tuple[type[Shop], tuple[str, Library]]:
         """Pickle only the constructor arguments, so that a child process creates its own client."""
@@ -130,16 +150,21 @@ def pay_interest(shop: Shop, proxy: Proxy) -> None:
         try_three_times(lambda: shop.db.accounts.update_many({}, {"$inc": {"balance": 10}}))
 
 
-def ship_and_be_killed(shop: Shop, _proxy: Proxy) -> None:
-    """A consumer crashes halfway through a message, which is redelivered."""
-    consumer = get_context("spawn").Process(target=ship, args=(shop, True))
+def crash_and_redeliver(handle: Callable[[Shop, bool], None], shop: Shop) -> None:
+    """Handle a message in a process that kills itself, and then in this one."""
+    consumer = get_context("spawn").Process(target=handle, args=(shop, True))
     consumer.start()
     consumer.join()
     if consumer.exitcode != -signal.SIGKILL:
         raise LabError(
             f"expected the consumer to be killed, but it exited with status {consumer.exitcode}"
         )
-    ship(shop, crash=False)  # the message was never acknowledged, so it is redelivered
+    handle(shop, False)  # the message was never acknowledged, so it is redelivered
+
+
+def ship_and_be_killed(shop: Shop, _proxy: Proxy) -> None:
+    """A consumer crashes halfway through a message, which is redelivered."""
+    crash_and_redeliver(ship, shop)
 
 
 def ship(shop: Shop, crash: bool) -> None:  # noqa: FBT001 - Process passes it positionally
@@ -153,6 +178,30 @@ def ship(shop: Shop, crash: bool) -> None:  # noqa: FBT001 - Process passes it p
         shop.db.stock.update_one({"_id": "book"}, {"$inc": {"left": -1}})
 
     on_order(7)
+
+
+def confirm_and_be_killed(shop: Shop, _proxy: Proxy) -> None:
+    """A consumer crashes between storing an order and sending its confirmation."""
+    crash_and_redeliver(confirm, shop)
+
+
+def confirm(shop: Shop, crash: bool) -> None:  # noqa: FBT001 - Process passes it positionally
+    """Store order 7 unless it exists. With `crash`, kill the process just before the email."""
+
+    @shop.after_commit(lease=1)
+    def send_confirmation(order: int) -> None:
+        if crash:
+            os.kill(os.getpid(), signal.SIGKILL)
+        shop.db.emails.insert_one({"order": order})  # simulates the mail server
+
+    @shop.once(key="order")
+    def place(order: int) -> None:
+        if not shop.db.orders.find_one({"order": order}):
+            shop.db.orders.insert_one({"order": order})
+            send_confirmation(order)
+
+    place(7)
+    shop.finish_calls()
 
 
 def refund_in_two_consumers(shop: Shop, _proxy: Proxy) -> None:
@@ -244,6 +293,12 @@ SCENARIOS = (
         count=lambda db: db.refunds.count_documents({}),
         expected=1,
         outcome="the customer was refunded {times}",
+    ),
+    Scenario(
+        confirm_and_be_killed,
+        count=lambda db: db.emails.count_documents({}),
+        expected=1,
+        outcome="confirmations sent: {count}",
     ),
 )
 EXTRA_SCENARIOS = (

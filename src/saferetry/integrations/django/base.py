@@ -48,7 +48,7 @@ class DatabaseWrapper(base.DatabaseWrapper):  # type: ignore[misc]  # untyped ba
     def on_commit(self, func: Callable[[], object], robust: bool = False) -> None:  # noqa: FBT001, FBT002
         """Refuse a callback in a handler: it would run before the commit, and in each attempt."""
         if transaction := transaction_for(self.shared_client()):
-            raise transaction.refuse("Django's on_commit", "call it after the handler has returned")
+            raise transaction.refuse("Django's on_commit", "use @app.after_commit")
         super().on_commit(func, robust)
 
     def start_transaction_mongo(self) -> None:
