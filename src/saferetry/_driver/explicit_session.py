@@ -123,13 +123,19 @@ class ExplicitSession:
 
     def with_transaction(self, *args: Any, **kwargs: Any) -> Any:
         """Run a callback in a transaction. All its attempts share one deadline, if any applies."""
-        return backend_of(self.client).run(self._with_transaction(*args, **kwargs))
-
-    def _with_transaction(self, *args: Any, **kwargs: Any) -> Steps[Any]:
         client: Any = self.client
+        run = partial(super().with_transaction, *args, **kwargs)  # type: ignore[misc]  # mixin
         # Looked up on the class, because the in-memory client does not inherit the method.
-        with client.__class__._call_deadline(client):
-            return (yield partial(super().with_transaction, *args, **kwargs))  # type: ignore[misc]  # mixin
+        deadline = partial(client.__class__._call_deadline, client)
+
+        async def run_async() -> Any:
+            with deadline():
+                return await run()
+
+        if is_async(client):
+            return run_async()
+        with deadline():  # not as steps, which would turn a `StopIteration` into a `RuntimeError`
+            return run()
 
     def _start(self, *args: Any, **kwargs: Any) -> Steps[Any]:
         if self._inner is not None and not self._inner.is_open:
