@@ -10,12 +10,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from pymongo import MongoClient
+from pymongo import MongoClient, timeout
 from pymongo.database import Database
 from pymongo.read_concern import ReadConcern
 
 from tests.campaign.jobs import Event, Job, Variant, read_log
 from tests.campaign.plans import Plan, draw_plan
+
+_MAJORITY_READ_TIMEOUT = 5.0  # seconds
 
 
 @dataclass
@@ -99,7 +101,10 @@ def find_unreplicated_successes(client: MongoClient, job: Job) -> dict[int, str]
     # The workers keep running, so the order of these reads matters.
     outcomes = _read_outcomes(job.folder, job.variant)
     applied = _read_effects(client.get_database(job.variant, read_concern=ReadConcern("local")))
-    durable = _read_effects(client.get_database(job.variant, read_concern=ReadConcern("majority")))
+    # Before 7.0, a majority read of a new collection waits for replication, which is stalled.
+    with timeout(_MAJORITY_READ_TIMEOUT):
+        majority = client.get_database(job.variant, read_concern=ReadConcern("majority"))
+        durable = _read_effects(majority)
 
     problems = {}
     for case in job.cases:
