@@ -1,5 +1,7 @@
 """ODMantic starts a session for each `save`, and sends only the fields that it has not saved."""
 
+from __future__ import annotations  # without it, ODMantic finds no fields on Python 3.14
+
 from contextlib import suppress
 
 import odmantic
