@@ -7,9 +7,10 @@ import pytest
 from tests.kafka.proof import ChaosRun
 
 
-@pytest.mark.kafka
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("mode", ["alone", "together", "batch"])
+@pytest.mark.parametrize(
+    "mode", ["alone", pytest.param("together", marks=pytest.mark.kafka), "batch"]
+)
 def test_writes_are_applied_once_and_in_order_under_faults(
     mode: str,
 ) -> None:

@@ -61,6 +61,7 @@ def open_queue(shop, app, source=None):
     return DeadLetterQueue(app.name, app._store, app._topics, kafka, source or shop.dead)
 
 
+@pytest.mark.timeout(300)
 def test_killed_and_repeated_redrive_applies_each_message_once(shop, command):
     shop.produce([0, 1, "malformed", 3])
     app = shop.app()

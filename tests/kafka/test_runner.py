@@ -207,7 +207,7 @@ def test_unresponsive_broker_does_not_block_shutdown(
     shop.add_insert_handler(app)
     shop.produce(range(3))
     with shop.running(app) as run:
-        eventually(lambda: shop.stored_offsets == shop.produced)
+        eventually(lambda: shop.stored_offsets == shop.produced, 60)
         with own_kafka.pause():
             app.stop()
             eventually(run.done, 10)

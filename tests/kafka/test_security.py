@@ -9,6 +9,8 @@ import pytest
 import trustme
 
 from saferetry import App
+from saferetry._kafka.redrive import DeadLetterQueue, LetterFilter
+from saferetry._kafka.seek import positions
 from saferetry.errors import SafeRetryError
 from tests.kafka.shop import Shop
 from tests.support import eventually
@@ -66,6 +68,15 @@ def test_missing_acl_stops_the_run_and_granting_it_loses_nothing(
     shop.consume(app, TIMEOUT, **kafka.create_user(acls.values()), **protocol)
     assert shop.effects == [1, 2]
     assert [letter.value() for letter in shop.dead_letters(1, TIMEOUT)] == [b"malformed"]
+
+
+def test_commands_need_no_more_than_to_read_the_dead_letters(kafka, shop, app, acls) -> None:
+    login = kafka.create_user([*acls.values(), ("READ", "TOPIC", shop.dead)])
+    shop.consume(app, TIMEOUT, **login)
+    (position,) = positions(app.client, shop.db.name, app.name, shop.name, login)
+    assert position.next == 3
+    queue = DeadLetterQueue(app.name, app._store, app._topics, login, shop.dead)
+    assert len(list(queue.scan(LetterFilter()))) == 1
 
 
 def test_wrong_password_is_reported_but_not_shown(kafka, shop, app, acls, caplog) -> None:
