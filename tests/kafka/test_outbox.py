@@ -3,7 +3,10 @@
 import pytest
 
 from saferetry import App, AsyncMongoClient, MongoClient, events
+from saferetry._kafka.redrive import LetterFilter
+from saferetry.testing import drain
 from tests.idempotency.test_privileges import root
+from tests.kafka.test_redrive import open_queue, write_letter_of_0_2
 from tests.support import eventually
 
 __all__ = ["root"]
@@ -34,6 +37,15 @@ def test_one_run_consumes_relays_and_calls(shop, client):
         relayed = [message.value() for message in shop.read(output, 3, timeout=60)]
         eventually(lambda: len(sent) == 3 and app.status(), 60)
     assert relayed == sorted(sent) == [b"a", b"b", b"c"]
+
+
+def test_a_repeated_redrive_publishes_once(shop):
+    write_letter_of_0_2(shop, 0)
+    app = shop.app()
+    app.topic(shop.name)(lambda message: app.publish("events", message.value()))
+    queue = open_queue(shop, app)
+    assert all(queue.redrive(2 * list(queue.scan(LetterFilter()))))
+    assert [message.value for message in drain(app)] == [b"0"]
 
 
 def test_a_consumer_without_an_outbox_needs_no_privilege_on_it(shop, root, log, caplog, request):

@@ -5,6 +5,7 @@ import contextlib
 from contextvars import copy_context
 
 import pytest
+from pymongo.errors import PyMongoError
 
 from saferetry import App
 from saferetry.errors import RefusedInRecordError
@@ -140,6 +141,17 @@ async def test_replays_and_reruns_store_a_message_once(
     assert published(service) == ["a"]
 
 
+async def test_a_handler_that_overruns_its_deadline_publishes_nothing(service):
+    @service.once(timeout=0.3)
+    async def handle(key):
+        service.app.publish("events", key)
+        await done(service.sleep(0.4))
+
+    with pytest.raises(PyMongoError):
+        await done(handle("a"))
+    assert published(service) == []
+
+
 async def test_conflicting_handlers_are_stamped_in_commit_order(service):
     service.plain_db.c.insert_one({"_id": 1, "keys": []})
 
@@ -165,7 +177,7 @@ async def test_publishing_outside_a_transaction_is_refused(service):
             context.run(service.app.publish, "events", "late")
 
 
-async def test_another_app_can_publish_only_with_the_same_client(service, mongod):
+async def test_another_app_can_publish_only_with_the_same_client(service):
     other = App(random_name("app"), service.client)
 
     @service.once()

@@ -1,5 +1,6 @@
 """`drain`, and the arguments of after-commit calls, in memory and on a server."""
 
+import json
 from decimal import Decimal
 
 import pytest
@@ -74,6 +75,7 @@ async def test_bad_arguments_are_refused_at_the_call(in_memory):
         (TypeError, {"order": 1, "idempotency_key": "mine"}),
         (ConfigurationError, {"order": object()}),
         (ValueError, {"order": bytes(2**24)}),
+        (ValueError, {"order": json.loads("[" * 178 + "]" * 178)}),
     ]:
         with pytest.raises(error, match="send"):
             await commit(send, **arguments)

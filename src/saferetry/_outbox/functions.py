@@ -21,6 +21,7 @@ from saferetry.errors import ConfigurationError
 
 _KEY_PARAMETER = "idempotency_key"
 _MAX_BYTES = MAX_DOCUMENT_BYTES - 2**16  # leaves room for the fields that are added later
+_MAX_DEPTH = 100
 _MAX_SECONDS = 100 * 365 * 86_400  # stands in for infinity, which the server cannot add to a date
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL)
@@ -69,7 +70,7 @@ class AfterCommitFunction:
 
         Raises:
             TypeError: the arguments do not fit the signature.
-            ValueError: they are too large.
+            ValueError: they are too large or too deeply nested.
             ConfigurationError: one of them cannot be stored.
             RefusedInRecordError: no handler is running.
         """
@@ -85,12 +86,7 @@ class AfterCommitFunction:
             call["typed"] = typed
         if _tracing.tracer is not None:
             call["trace"] = [list(header) for header in _tracing.tracer.with_current_context()]
-        size = len(bson.encode(call, codec_options=codec_of(store.client)))
-        if size > _MAX_BYTES:
-            raise ValueError(
-                f"{self.name}: the arguments have {size:,} bytes, and the limit is "
-                f"{_MAX_BYTES:,}: pass an ID"
-            )
+        self._check_limits(call, store.client)
         store.stage(call, f"the after-commit function {self.name}")
         return _recorded() if self.is_async else None
 
@@ -136,6 +132,20 @@ class AfterCommitFunction:
         except TypeError as exc:
             raise TypeError(f"{self.name}: {exc}") from None
 
+    def _check_limits(self, call: Document, client: AnyClient) -> None:
+        """Refuse a call that the server could insert but not claim: it would block all others."""
+        encoded = bson.encode(call, codec_options=codec_of(client))
+        if len(encoded) > _MAX_BYTES:
+            raise ValueError(
+                f"{self.name}: the arguments have {len(encoded):,} bytes, and the limit is "
+                f"{_MAX_BYTES:,}: pass an ID"
+            )
+        if _is_deeper(call, _MAX_DEPTH):
+            raise ValueError(
+                f"{self.name}: an argument is nested deeper than MongoDB's limit of {_MAX_DEPTH} "
+                "levels: pass it as text"
+            )
+
     def _codec(self, slot: int | str) -> ValueCodec:
         """Return the codec for a position or a keyword. `*args` and `**kwargs` come last."""
         if isinstance(slot, int):
@@ -145,6 +155,16 @@ class AfterCommitFunction:
 
 async def _recorded() -> None:
     """Give the caller of a coroutine function something to await."""
+
+
+def _is_deeper(value: object, levels: int) -> bool:
+    if isinstance(value, bson.DBRef):
+        value = value.as_doc()
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    if not isinstance(value, list):
+        return False
+    return not levels or any(_is_deeper(item, levels - 1) for item in value)
 
 
 def _validate(function: Callable[..., Any], name: str | None, **durations: float) -> None:
