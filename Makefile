@@ -4,6 +4,7 @@
 #   make pytest        the tests alone: PYTEST_ARGS=tests/retry
 #   make example       the example service's types and tests, against the built wheel
 #   make test-kafka    the Kafka tests on Apache Kafka; needs Java 17 and Maven
+#   make test-upgrade  releases 0.1 and 0.2 beside this one, on Apache Kafka; needs the git history
 #   make chaos         consumers under faults on three Kafka brokers: MESSAGES=20000 MODES=batch PROTOCOLS=consumer
 #   make matrix        the tests on MongoDB 6.0, 7.0, 8.0 and 8.3: VERSIONS="7.0 8.3"
 #   make campaign      random handlers under random faults: SEED=7 RECORDS=4000 NODES=3 MONGODB=8.3 PYMONGO=4.17.0
@@ -34,7 +35,7 @@ export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help mongod kafka demo test test-kafka chaos pytest matrix lint format packages example campaign campaign-long mutants soak driver-suite suites bench docs clean
+.PHONY: help mongod kafka demo test test-kafka test-upgrade chaos pytest matrix lint format packages example campaign campaign-long mutants soak driver-suite suites bench docs clean
 .DELETE_ON_ERROR:
 
 help:
@@ -73,6 +74,9 @@ kafka: $(VENV)/.dev
 
 test-kafka: kafka mongod
 	KAFKA_SERVER=apache $(PYTEST) -m kafka $(PYTEST_ARGS)
+
+test-upgrade: kafka mongod
+	KAFKA_SERVER=apache $(PYTEST) -m history tests/upgrade $(PYTEST_ARGS)
 
 chaos: kafka mongod
 	$(BIN)/python -m tests.chaos --messages $(or $(MESSAGES),20000) \

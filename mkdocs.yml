@@ -34,6 +34,7 @@ nav:
       - testing.md
       - operations.md
       - sharding.md
+      - upgrading.md
   - Reference:
       - guarantees.md
       - performance.md

@@ -76,13 +76,16 @@ def reset_log_level() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark the tests that use a broker, and deselect those that the embedded one cannot run."""
+    """Mark the tests that use a broker, and deselect those that need Apache Kafka or git."""
     for item in items:
         has_broker = {"kafka", "own_kafka"}.intersection(getattr(item, "fixturenames", ()))
         if has_broker or item.get_closest_marker("apache_kafka"):
             item.add_marker("kafka")
-    if uses_embedded_broker():
-        deselected = [item for item in items if item.get_closest_marker("apache_kafka")]
+    unavailable = ["apache_kafka"] if uses_embedded_broker() else []
+    if "history" not in config.option.markexpr:
+        unavailable.append("history")
+    if unavailable:
+        deselected = [item for item in items if any(map(item.get_closest_marker, unavailable))]
         config.hook.pytest_deselected(items=deselected)
         items[:] = [item for item in items if item not in deselected]
 

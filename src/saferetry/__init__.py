@@ -3,6 +3,8 @@
 PyMongo's top-level names are exported too, so that `import saferetry as pymongo` works.
 """
 
+from typing import TYPE_CHECKING
+
 from pymongo import (
     ASCENDING,
     DESCENDING,
@@ -50,7 +52,7 @@ from pymongo import typings as typings
 from pymongo import uri_parser as uri_parser
 from pymongo import write_concern as write_concern
 
-from saferetry import errors, events
+from saferetry import _deprecated, errors, events
 from saferetry._idempotency.model import Failure
 from saferetry._kafka.typed_message import Message
 from saferetry._status import Status
@@ -98,3 +100,9 @@ __all__ = [
     "version",
     "version_tuple",
 ]
+
+
+if not TYPE_CHECKING:  # type checkers would accept any misspelt name
+
+    def __getattr__(name: str) -> object:
+        return _deprecated.attribute(__name__, name)

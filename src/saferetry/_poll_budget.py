@@ -124,6 +124,7 @@ class PollBudget:
         self._lock = threading.RLock()
         self._polled_at: float | None = None
         self._pending = 0
+        self._commits_automatically = False
 
     @classmethod
     def from_config(
@@ -150,7 +151,7 @@ class PollBudget:
         """
         settings = _settings_of(client, settings)
         options = {name.replace(".", "_"): value for name, value in config.items()}
-        _warn_of_auto_commit(options)
+        commits_automatically = _check_auto_commit(options)
         if library is None and any("." in name for name in config):
             library = "confluent-kafka"
         interval = _configured("max_poll_interval_ms", options, settings)
@@ -159,7 +160,11 @@ class PollBudget:
             or _configured("max_poll_records", options, settings)
             or _DEFAULT_RECORDS.get(library or "")
         )
-        return cls(interval or DEFAULT_POLL_INTERVAL_MS, records, client=client, settings=settings)
+        budget = cls(
+            interval or DEFAULT_POLL_INTERVAL_MS, records, client=client, settings=settings
+        )
+        budget._commits_automatically = commits_automatically
+        return budget
 
     def start(self, records: Records | None = None) -> None:
         """Begin a new interval in this thread or task. Call it whenever a poll has returned.
@@ -268,10 +273,13 @@ def _slowest_attempt(client: AnyClient | None, settings: Settings) -> float:
     return selection + 2 * (socket_timeout or _ASSUMED_SOCKET_TIMEOUT)
 
 
-def _warn_of_auto_commit(options: Mapping[str, Any]) -> None:
+def _check_auto_commit(options: Mapping[str, Any]) -> bool:
+    """Return whether the consumer commits automatically, and if so warn."""
     switches = ("enable_auto_commit", "enable_auto_offset_store")
     if all(str(options.get(name, True)).lower() not in ("false", "0") for name in switches):
         _log.warning(
             "this consumer commits offsets automatically, so a message whose call fails may be "
             "lost. Set enable.auto.commit to false, and commit after the handler has returned"
         )
+        return True
+    return False

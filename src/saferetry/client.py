@@ -8,11 +8,12 @@ import re
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 import pymongo
 from pymongo.client_options import ClientOptions
 
+from saferetry import _deprecated
 from saferetry._deadline import (
     Deadline,
     active_deadline,
@@ -25,8 +26,9 @@ from saferetry._driver.backend import backend_of
 from saferetry._driver.explicit_session import ExplicitSession
 from saferetry._driver.hooks import ClientHooks
 from saferetry._driver.operation import TRANSACTION_ENDS, Operation
+from saferetry._driver.types import AnyClient
 from saferetry._driver.waits import configured_socket_timeout
-from saferetry._retry.client_state import ClientState
+from saferetry._retry.client_state import ClientState, live_clients, new_state
 from saferetry._retry.loop import RetryLoop
 from saferetry._retry.operation_deadline import run_within_deadline
 from saferetry._steps import Steps
@@ -47,12 +49,12 @@ class _RetryingClientMixin(ClientHooks):
     if not TYPE_CHECKING:  # type checkers infer the document type from PyMongo's own signature
 
         def __init__(self, *args: Any, saferetry: Settings | None = None, **kwargs: Any) -> None:
-            settings = Settings() if saferetry is None else saferetry
             require(
-                isinstance(settings, Settings),
+                isinstance(saferetry, Settings | None),
                 "MongoClient(saferetry=...) takes saferetry.Settings(retry_ms=...)",
             )
-            self._saferetry = ClientState(settings)
+            self._saferetry = new_state(saferetry)
+            settings = self._saferetry.settings
             if settings.socket_timeout_ms and not _has_timeout(args, kwargs):
                 kwargs["socketTimeoutMS"] = settings.socket_timeout_ms
             super().__init__(*args, **kwargs)
@@ -63,6 +65,7 @@ class _RetryingClientMixin(ClientHooks):
             _log.warning(
                 "retryWrites=false in the URI: a lost reply may duplicate a write. Remove it"
             )
+        live_clients[id(self)] = cast("AnyClient", self)
         state = self._saferetry
         state.retry_seconds = min(state.settings.retry_ms / 1000, options.server_selection_timeout)
         if state.retry_seconds:
@@ -159,6 +162,16 @@ class MongoClient(_RetryingClientMixin, pymongo.MongoClient[_DocumentType]):  # 
     if TYPE_CHECKING:
 
         def __enter__(self) -> Self: ...
+
+    else:
+
+        def __new__(cls, *args: Any, saferetry: Settings | None = None, **kwargs: Any) -> Any:  # noqa: D102
+            # Tests that were written for release 0.1 rely on this to stay off the real server.
+            if getattr(pymongo.MongoClient, "__module__", None) == "mongomock.patch":
+                _deprecated.warn("mongomock.patch", "saferetry.testing.MockClient")
+                mock = pymongo.MongoClient(*args, **kwargs)
+                return _deprecated.load("clients").wrap(mock, saferetry)
+            return super().__new__(cls)
 
 
 class AsyncMongoClient(_RetryingClientMixin, pymongo.AsyncMongoClient[_DocumentType]):  # type: ignore[misc]  # hooks

@@ -5,6 +5,8 @@ PyMongo's errors are exported too, except for its `ConfigurationError`, whose na
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from bson.errors import InvalidDocument
 from pymongo.errors import (
     AutoReconnect,
@@ -32,6 +34,8 @@ from pymongo.errors import (
     WriteError,
     WTimeoutError,
 )
+
+from saferetry import _deprecated
 
 __all__ = [
     "AutoReconnect",
@@ -84,6 +88,10 @@ class DriverMismatchError(SafeRetryError):
 class RetryRefusedError(SafeRetryError):
     """A multi-document write was retried although it may have taken effect. Nothing was sent."""
 
+    # Only the deprecated API of release 0.1 fills these.
+    writes: tuple[object, ...] = ()
+    reason = ""
+
 
 class KeyReusedError(SafeRetryError):
     """An idempotency key was reused for different work. The handler did not run."""
@@ -95,3 +103,9 @@ class StoredValueError(SafeRetryError):
 
 class RefusedInRecordError(SafeRetryError):
     """An operation cannot join the handler's transaction. Nothing was sent or committed."""
+
+
+if not TYPE_CHECKING:  # type checkers would accept any misspelt name
+
+    def __getattr__(name: str) -> object:
+        return _deprecated.attribute(__name__, name)

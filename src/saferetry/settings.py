@@ -5,9 +5,15 @@ from __future__ import annotations
 import logging
 import os
 from dataclasses import dataclass, field, fields
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from saferetry import _deprecated
 from saferetry.errors import ConfigurationError
+
+Variables = tuple[tuple[str, str], ...]
+
+# Release 0.1 took None for these.
+FORMERLY_OPTIONAL = ("socket_timeout_ms", "max_poll_interval_ms", "max_poll_records")
 
 _PREFIX = "SAFERETRY_"
 _BOOLEANS = {
@@ -17,20 +23,28 @@ _BOOLEANS = {
 _log = logging.getLogger("saferetry")
 
 
+def read_variables() -> Variables:
+    """Return saferetry's environment variables. For saferetry's own use."""
+    return tuple((name, os.environ[name]) for name in os.environ if name.startswith(_PREFIX))
+
+
+def parse(text: str, kind: type) -> object:
+    """Convert a variable to a bool or an int. For saferetry's own use."""
+    if kind is bool:
+        return _BOOLEANS.get(text.lower(), text)
+    try:
+        return int(text)
+    except ValueError:
+        return text  # rejected later, together with any other invalid value
+
+
 def _setting(name: str, default: int, *, minimum: int = 0, maximum: int = 2**31 - 1) -> Any:
     """Return a dataclass field whose default is read from the environment."""
 
     def read() -> object:
         # Templates leave variables empty, and files from Windows end their lines with "\r".
         text = os.environ.get(_PREFIX + name, "").strip()
-        if not text:
-            return default
-        if isinstance(default, bool):
-            return _BOOLEANS.get(text.lower(), text)
-        try:
-            return int(text)
-        except ValueError:
-            return text  # rejected later, together with any other invalid value
+        return parse(text, type(default)) if text else default
 
     metadata = {"default": default, "range": range(minimum, maximum + 1)}
     return field(default_factory=read, metadata=metadata)
@@ -72,10 +86,29 @@ class Settings:
     max_poll_records: int = _setting("MAX_POLL_RECORDS", 0)
     disabled: bool = _setting("DISABLED", default=False)
 
+    if not TYPE_CHECKING:  # the arguments and attributes of release 0.1
+
+        def __new__(cls, **arguments: object) -> Settings:  # noqa: D102
+            has_none = any(arguments.get(name, 0) is None for name in FORMERLY_OPTIONAL)
+            if cls is Settings and (has_none or arguments.keys() & _deprecated.SETTINGS):
+                return object.__new__(_deprecated.load("settings").LegacySettings)
+            return object.__new__(cls)
+
+        def __getattr__(self, name: str) -> object:
+            if name not in _deprecated.SETTINGS:
+                raise AttributeError(f"'Settings' object has no attribute {name!r}")
+            _deprecated.warn(f"Settings.{name}", _deprecated.SETTINGS[name])
+            return getattr(_deprecated.load("settings").LegacySettings, name)
+
+        @staticmethod
+        def from_env(**arguments: object) -> Settings:  # noqa: D102
+            _deprecated.warn("Settings.from_env", "Settings")
+            return _deprecated.load("settings").from_env(**arguments)
+
     def __post_init__(self) -> None:
         self._warn_of_unknown_variables()
         problems = []
-        for setting in fields(self):
+        for setting in fields(Settings):
             value = getattr(self, setting.name)
             default = setting.metadata["default"]
             valid = setting.metadata["range"]
@@ -92,9 +125,12 @@ class Settings:
             raise ConfigurationError("; ".join(problems))
 
     def _warn_of_unknown_variables(self) -> None:
-        known = [_PREFIX + setting.name.upper() for setting in fields(self)]
+        known = [_PREFIX + setting.name.upper() for setting in fields(Settings)]
+        former = [_PREFIX + name.upper() for name in _deprecated.SETTINGS]
         for name in os.environ:
-            if name.upper().startswith(_PREFIX) and name not in known:
+            if name in former:
+                _log.warning("%s applies only to the deprecated API of release 0.1", name)
+            elif name.upper().startswith(_PREFIX) and name not in known:
                 _log.warning(
                     "%s is not a setting and is ignored. The settings are %s",
                     name,

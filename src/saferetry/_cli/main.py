@@ -17,6 +17,7 @@ except ImportError as exc:
 
 from pymongo.errors import PyMongoError
 
+from saferetry import _deprecated
 from saferetry._cli import dead_letters
 from saferetry._cli.doctor import Finding, examine
 from saferetry._cli.options import KAFKA_HELP, load_kafka_config
@@ -55,6 +56,19 @@ def demo(
 
     failures = run(include_extra=every_scene, report=report)
     raise typer.Exit(bool(failures))
+
+
+@app.command(hidden=True)
+def lab(
+    *,
+    mongod: Path | None = None,
+    uri: Annotated[str | None, typer.Option(envvar="LAB_URI")] = None,
+    report: Annotated[Path | None, typer.Option("--json")] = None,
+    only: list[str] | None = None,
+) -> None:
+    """Deprecated: use `saferetry demo --all`."""
+    _deprecated.load("lab").apply_options(mongod, uri, only)
+    demo(every_scene=True, report=report)
 
 
 @app.command()

@@ -13,13 +13,13 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar, copy_context
 from typing import Any, Protocol
 
-import pymongo
-from pymongo import common
+from pymongo import AsyncMongoClient, common
 from pymongo.asynchronous import client_session as async_session
 from pymongo.asynchronous.collection import AsyncCollection
 from pymongo.read_concern import ReadConcern
 from pymongo.synchronous import client_session as sync_session
 from pymongo.synchronous.collection import Collection
+from pymongo.synchronous.mongo_client import MongoClient
 from pymongo.write_concern import WriteConcern
 from wrapt import wrap_function_wrapper
 
@@ -93,8 +93,8 @@ class StatementExecutor(AmbientTransaction, Protocol):
 @functools.cache
 def install_binding() -> None:
     """Patch PyMongo's client classes, once. Operations outside handlers are unaffected."""
-    for client in ("MongoClient", "AsyncMongoClient"):
-        wrap_function_wrapper(pymongo, f"{client}._get_bound_session", _get_bound_session)
+    for client in (MongoClient, AsyncMongoClient):
+        wrap_function_wrapper(client, "_get_bound_session", _get_bound_session)
     for option in ("_write_concern_for", "_read_preference_for"):
         wrap_function_wrapper(common, f"BaseObject.{option}", _get_option)
     for collection in (Collection, AsyncCollection):
@@ -118,7 +118,7 @@ def _get_option(
 ) -> object:
     (session,) = args
     if (transaction := current_transaction.get()) is not None:
-        is_client = isinstance(target, pymongo.MongoClient | pymongo.AsyncMongoClient)
+        is_client = isinstance(target, MongoClient | AsyncMongoClient)
         client = target if is_client else getattr(target, "database", target).client
         session = transaction.session_for(client) or session or client._get_bound_session()
     return original(session)

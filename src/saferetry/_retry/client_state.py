@@ -5,10 +5,14 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 from typing import cast
+from weakref import WeakValueDictionary
 
 from saferetry._deadline import DEFAULT_POLL_INTERVAL_MS, POLL_MARGIN
 from saferetry._driver.types import Address, AnyClient
-from saferetry.settings import Settings
+from saferetry.settings import Settings, Variables, read_variables
+
+# By `id`, because clients of one cluster are equal. A handler of release 0.1 need not name its own.
+live_clients = WeakValueDictionary[int, AnyClient]()
 
 
 @dataclass(slots=True)
@@ -24,6 +28,7 @@ class ClientState:
         last_reap: the monotonic time of the latest search for abandoned transactions.
         reaped: by server, the session ids and `txnNumber`s that were killed but are still listed.
         memory_server: identifies the data of an in-memory client; empty for a real client.
+        variables: the environment at its creation, unless it was given settings.
     """
 
     settings: Settings
@@ -34,6 +39,7 @@ class ClientState:
     last_reap: float = 0.0
     reaped: dict[Address | None, set[tuple[bytes, int]]] = field(default_factory=dict)
     memory_server: str = ""
+    variables: Variables = ()
 
     def __post_init__(self) -> None:
         interval_ms = self.settings.max_poll_interval_ms
@@ -41,6 +47,13 @@ class ClientState:
         if interval_ms or records:
             interval = (interval_ms or DEFAULT_POLL_INTERVAL_MS) / 1000
             self.poll_share = (1 - POLL_MARGIN) * interval / (records or 1)
+
+
+def new_state(settings: Settings | None) -> ClientState:
+    """Return the state of a new client; without settings, they come from the environment."""
+    if settings is None:
+        return ClientState(Settings(), variables=read_variables())
+    return ClientState(settings)
 
 
 def state_of(client: AnyClient) -> ClientState:

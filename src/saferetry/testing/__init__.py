@@ -1,5 +1,8 @@
 """Tools for testing your handlers: an in-memory client, messages, redelivery and lost replies."""
 
+from typing import TYPE_CHECKING
+
+from saferetry import _deprecated
 from saferetry.testing._drain import PublishedMessage, drain
 from saferetry.testing._feed import feed, feed_async
 from saferetry.testing._lost_replies import lose_reply
@@ -19,3 +22,9 @@ __all__ = [
     "lose_reply",
     "make_message",
 ]
+
+
+if not TYPE_CHECKING:  # type checkers would accept any misspelt name
+
+    def __getattr__(name: str) -> object:
+        return _deprecated.attribute(__name__, name)

@@ -1,0 +1,112 @@
+"""`derive_ids=True`: a redelivered insert gets the `_id` that release 0.1 gave it.
+
+The hash is a stored format and must not change.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import hashlib
+import threading
+from collections import Counter
+from collections.abc import Iterable, Mapping, MutableMapping
+from functools import partial
+from typing import Any
+
+import bson
+from bson import CodecOptions, ObjectId
+from bson.raw_bson import RawBSONDocument
+from pymongo import ReadPreference, UpdateOne
+from pymongo.read_concern import ReadConcern
+from pymongo.results import InsertManyResult, InsertOneResult
+
+from saferetry._compat.calls import Call
+from saferetry._compat.keys import RecordKey
+from saferetry._driver.adoption import inserted_document
+from saferetry._driver.types import Document
+from saferetry._steps import Steps
+
+
+class DerivedIds:
+    """Sends the inserts of one execution. Thread-safe."""
+
+    def __init__(self, key: RecordKey, name: str) -> None:
+        self._prefix = repr((*key.parts.values(), key.timestamp, key.digest, name)).encode()
+        self._started = dt.datetime.now(dt.UTC)
+        self._occurrences = Counter[bytes]()
+        self._lock = threading.Lock()
+
+    def send(self, call: Call) -> Steps[Any]:
+        """Make a write, counting the documents of an earlier delivery as inserted."""
+        if call.method == "insert_one":
+            if (yield from self._find_stored(call, [call.first])):
+                yield partial(call.owner.update_one, *_upsert_of(call.first), upsert=True)
+                return InsertOneResult(call.first["_id"], acknowledged=True)
+        elif isinstance(call.first, Iterable) and not isinstance(call.first, Mapping):
+            if call.method == "insert_many":
+                return (yield from self._insert_many(call, list(call.first)))
+            if call.method == "bulk_write":
+                return (yield from self._bulk_write(call, list(call.first)))
+        return (yield call.send)
+
+    def _insert_many(self, call: Call, documents: list[Any]) -> Steps[Any]:
+        stored = yield from self._find_stored(call, documents)
+        if not stored:
+            return (yield partial(call.send_with, documents))
+        upserts = [UpdateOne(*_upsert_of(documents[index]), upsert=True) for index in stored]
+        yield partial(call.owner.bulk_write, upserts)
+        if missing := [each for index, each in enumerate(documents) if index not in stored]:
+            yield partial(call.send_with, missing)
+        return InsertManyResult([each.get("_id") for each in documents], acknowledged=True)
+
+    def _bulk_write(self, call: Call, requests: list[Any]) -> Steps[Any]:
+        documents = [inserted_document(request) for request in requests]
+        stored = yield from self._find_stored(call, documents)
+        for index in stored:
+            requests[index] = UpdateOne(*_upsert_of(documents[index]), upsert=True)
+        result = yield partial(call.send_with, requests)
+        if result.acknowledged:
+            matched = len(stored - set(result.upserted_ids))
+            result.bulk_api_result["nInserted"] += matched
+            result.bulk_api_result["nMatched"] -= matched
+        return result
+
+    def _find_stored(self, call: Call, documents: list[Any]) -> Steps[set[int]]:
+        """Add the missing `_id`s, and return the indexes of those that are stored already."""
+        indexes = {}
+        for index, document in enumerate(documents):
+            if isinstance(document, MutableMapping) and "_id" not in document:
+                document["_id"] = self._derive(call, document)
+                indexes[document["_id"]] = index
+        if not indexes:
+            return set()
+        primary = call.owner.with_options(
+            read_preference=ReadPreference.PRIMARY, read_concern=ReadConcern()
+        )
+        found = yield partial(primary.distinct, "_id", {"_id": {"$in": list(indexes)}})
+        return {indexes[each] for each in found}
+
+    def _derive(self, call: Call, document: Document) -> ObjectId:
+        codec = call.owner.codec_options
+        if not isinstance(codec, CodecOptions):  # mongomock has a class of its own
+            codec = bson.DEFAULT_CODEC_OPTIONS
+        content = bson.encode({"document": self._mask_times(document)}, codec_options=codec)
+        digest = hashlib.sha256(b"\0".join((self._prefix, call.namespace.encode(), content)))
+        with self._lock:
+            self._occurrences[digest.digest()] += 1
+            number = self._occurrences[digest.digest()].to_bytes(8)
+        return ObjectId(hashlib.sha256(b"saferetry-1" + digest.digest() + number).digest()[:12])
+
+    def _mask_times(self, value: object) -> object:
+        """Replace the times since the execution began, which differ in each delivery."""
+        if isinstance(value, dt.datetime):
+            aware = value.replace(tzinfo=value.tzinfo or dt.UTC)
+            return "\0now" if self._started <= aware <= dt.datetime.now(dt.UTC) else value
+        if isinstance(value, Mapping) and not isinstance(value, RawBSONDocument):
+            return {name: self._mask_times(item) for name, item in value.items()}
+        return list(map(self._mask_times, value)) if isinstance(value, list | tuple) else value
+
+
+def _upsert_of(document: Document) -> tuple[Document, Document]:
+    """Return an update that changes nothing, but waits until a stored document is durable."""
+    return {"_id": document["_id"]}, {"$setOnInsert": document}

@@ -1,0 +1,188 @@
+"""Shows a record the calls of PyMongo's public methods, and refuses what it must not send.
+
+The methods are patched for the whole process, so the writes of plain clients count too.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Callable
+from contextvars import ContextVar
+from functools import cache, partial
+from typing import Any
+
+from gridfs import AsyncGridOutCursor, GridOutCursor
+from pymongo.asynchronous.collection import AsyncCollection
+from pymongo.asynchronous.database import AsyncDatabase
+from pymongo.asynchronous.mongo_client import AsyncMongoClient
+from pymongo.synchronous.collection import Collection
+from pymongo.synchronous.database import Database
+from pymongo.synchronous.mongo_client import MongoClient
+from wrapt import wrap_function_wrapper
+
+from saferetry._compat.calls import COMMANDS, DEFINITIONS, METHODS, Call
+from saferetry._compat.clients import is_ours, overshoot_of
+from saferetry._compat.errors import UnprotectedWriteError, require
+from saferetry._compat.records import (
+    ClientFound,
+    Record,
+    current_record,
+    is_repeatable,
+    open_records,
+    record_in_context,
+)
+from saferetry._compat.settings import log_once, settings_of
+from saferetry._compat.writes import track
+from saferetry._deadline import Deadline, time_left
+from saferetry._driver.binding import current_transaction, install_binding, transaction_of
+from saferetry._driver.topology import is_standalone
+from saferetry._driver.types import AnyClient, AnySession
+from saferetry._retry.client_state import state_of
+from saferetry._steps import Steps, run, run_async
+
+OWNERS = (Collection, AsyncCollection, Database, AsyncDatabase, MongoClient, AsyncMongoClient)
+GRIDFS_CURSORS: tuple[Any, ...] = (GridOutCursor, AsyncGridOutCursor)
+
+marker_namespaces: set[str] = set()
+
+_is_inside_call = ContextVar("saferetry_inside_call", default=False)
+
+
+@cache
+def install() -> None:
+    """Patch PyMongo, once."""
+    install_binding()
+    for owner in OWNERS:
+        for name in vars(owner).keys() & METHODS:
+            runner = run_async if inspect.iscoroutinefunction(vars(owner)[name]) else run
+            wrap_function_wrapper(owner, name, partial(_intercept, runner, name))
+    for cursor in GRIDFS_CURSORS:
+        cursor.session = property(partial(_applications_session, cursor.session.fget))
+
+
+def _applications_session(
+    original: Callable[[object], AnySession | None], cursor: object
+) -> AnySession | None:
+    """Hide the handler's session, which GridFS would refuse. The files join by themselves."""
+    session = original(cursor)
+    return None if transaction_of(session) else session
+
+
+def _intercept(
+    runner: Callable[[Steps[Any]], Any],
+    method: str,
+    original: Callable[..., Any],
+    owner: Any,
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+) -> Any:
+    client = owner
+    namespace = ""
+    if isinstance(owner, Collection | AsyncCollection):
+        client = owner.database.client
+        namespace = owner.full_name
+    elif isinstance(owner, Database | AsyncDatabase):
+        client = owner.client
+        namespace = owner.name
+    return runner(observe(Call(client, owner, namespace, method, original, args, dict(kwargs))))
+
+
+def is_bookkeeping(call: Call) -> bool:
+    """Return whether a call concerns one of saferetry's own collections."""
+    return call.namespace in marker_namespaces or ".saferetry_" in call.namespace
+
+
+def observe(call: Call) -> Steps[Any]:
+    """Make a call under the rules of the current record."""
+    if _is_inside_call.get() or is_bookkeeping(call):
+        return (yield call.send)
+    token = _is_inside_call.set(True)
+    try:
+        record = current_record()
+        if record is not None:
+            return (yield from _call_in_record(call, record))
+        if call.may_write:
+            _check_stray_write(call)
+        return (yield call.send)
+    finally:
+        _is_inside_call.reset(token)
+
+
+def _call_in_record(call: Call, record: Record) -> Steps[Any]:
+    if is_ours(call.client):
+        check_client(call.client, record)
+    if current_transaction.get() is not None or not is_ours(call.client):
+        return (yield from track(call, record))
+    require(
+        call.namespace or call.method != "bulk_write" or record.derived_ids is None,
+        "derive_ids does not cover client.bulk_write: use collection.bulk_write",
+    )
+    if call.may_write and _is_strict(call) and not is_repeatable.get():
+        yield from _require_retryable(call)
+    seconds = record.remaining() + overshoot_of(call.client)
+    if call.method in DEFINITIONS + COMMANDS:
+        seconds = math.inf
+    with Deadline(min(seconds, time_left())):
+        return (yield from track(call, record))
+
+
+def check_client(client: AnyClient, record: Record) -> None:
+    """Let a transactional handler use one client only.
+
+    Raises:
+        ClientFound: the handler must start again, in a transaction of this client.
+    """
+    choice = record.transaction_choice()
+    if choice is None:
+        return
+    if choice.found is None and client is not choice.client and not choice.is_final:
+        choice.found = client
+    if choice.found is not None:
+        raise ClientFound
+    choice.is_final = True
+    if client is not choice.client and (transaction := current_transaction.get()):
+        raise transaction.refuse("a second client", "use the handler's own client")
+
+
+def _check_stray_write(call: Call) -> None:
+    """Account for a write outside any record, which a record's thread may have started."""
+    if is_ours(call.client) and not state_of(call.client).settings.disabled:
+        require(
+            record_in_context.get() is None,
+            f"{call} was not sent, because its record has ended: wait for threads and tasks "
+            "inside the record",
+        )
+    if _is_strict(call) and current_transaction.get() is None:
+        raise UnprotectedWriteError(
+            f"{call} is outside any record, which strict refuses: move it into a handler, or "
+            "give its thread propagate(fn)"
+        )
+    for record in tuple(open_records):
+        record.other_effect = f"{call} ran outside the record, perhaps in one of its threads"
+        log_once("a write ran beside an open record. If it belongs to it, use propagate(fn)")
+
+
+def _is_strict(call: Call) -> bool:
+    if not is_ours(call.client):
+        return False
+    settings = settings_of(call.client)
+    return settings.strict and not settings.disabled
+
+
+def _require_retryable(call: Call) -> Steps[None]:
+    client = call.client
+    is_retryable = (
+        call.is_retryable
+        and call.owner.write_concern.acknowledged
+        and call.kwargs.get("session") is None
+    )
+    if is_retryable and not state_of(client).memory_server:
+        if not client.topology_description.has_known_servers:
+            yield partial(client.admin.command, "ping")
+        is_retryable = client.options.retry_writes and not is_standalone(client)
+    if not is_retryable:
+        raise UnprotectedWriteError(
+            f"{call} is not a retryable write here, which strict refuses: use guarantee "
+            '"transaction", or repeatable() if it may run twice'
+        )

@@ -1,0 +1,1 @@
+"""The deprecated names of `saferetry.kafka`."""

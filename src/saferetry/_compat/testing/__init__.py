@@ -1,0 +1,1 @@
+"""The in-memory client of release 0.1."""

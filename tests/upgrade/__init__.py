@@ -1,0 +1,1 @@
+"""Programs and data of earlier releases, and upgrades with those releases running."""

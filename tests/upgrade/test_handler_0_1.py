@@ -1,0 +1,160 @@
+"""The safety rules of `handler` and `record`, under faults."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+from pymongo.errors import ConnectionFailure, PyMongoError
+
+import saferetry
+import saferetry.kafka
+from saferetry import Settings, errors
+from tests.support import fail_command
+from tests.support.driving import done
+from tests.support.service import sync_only
+from tests.upgrade import releases
+
+pytestmark = releases.uses_deprecated_api
+
+
+def handler(service, **options):
+    defaults = {"key": str, "name": "pay", "guarantee": "transaction", "client": service.client}
+    return lambda work: saferetry.handler(service.api.function(work), **{**defaults, **options})
+
+
+def impatient(service, **settings):
+    """Return the collection `c` on a client that leaves only PyMongo's retry."""
+    settings = Settings(retry_ms=0, **settings)
+    return service.api.client(service.proxy.uri(), saferetry=settings)[service.db.name].c
+
+
+@pytest.mark.parametrize("command", ["insert", "commitTransaction"])
+@pytest.mark.parametrize("options", [{}, {"client": None}], ids=["client given", "client found"])
+async def test_a_transaction_takes_effect_once(service, command, options):
+    service.api.client(service.proxy.uri())  # so that the client cannot be guessed
+
+    @handler(service, **options)
+    async def pay(order):
+        await done(service.db.c.insert_one({"order": order}))
+        return {"not BSON"}
+
+    service.proxy.arm(command=command, times=3)
+    assert [await done(pay("a")), await done(pay("a"))] == [{"not BSON"}, None]
+    assert service.stored("order") == ["a"]
+
+
+async def test_other_content_under_a_used_key_goes_to_the_recoverer(service):
+    @handler(service, key="one", digest=str.encode, recoverer=lambda failure: failure.reason)
+    async def pay(order):
+        pass
+
+    assert [await done(pay("a")), await done(pay("b"))] == [None, "key_reused"]
+
+
+async def test_a_commit_that_may_have_happened_does_not_go_to_the_recoverer(service, admin):
+    failures = []
+
+    @handler(service, budget=0.2, recoverer=failures.append)
+    async def pay(order):
+        await service.insert(order)
+
+    lost = {"commands": ["commitTransaction"], "closeConnection": True}
+    with (
+        fail_command(admin, app_name=service.app.name, **lost),
+        pytest.raises((PyMongoError, errors.TakenOverError)),
+    ):
+        await done(pay("a"))
+    assert failures == []
+
+
+@pytest.mark.parametrize("way", ["own client", "plain client", "thread", "command", "inner"])
+async def test_without_a_transaction_a_handler_that_wrote_is_not_rerun(service, way):
+    @handler(service, guarantee="process", retry_on=ConnectionError)
+    async def pay(order):
+        if way == "own client":
+            await done(service.db.c.insert_one({}))
+        elif way == "plain client":
+            service.plain_db.c.insert_one({})
+        elif way == "thread":
+            with ThreadPoolExecutor() as pool:
+                pool.submit(service.plain_db.c.insert_one, {})
+        elif way == "command":
+            await done(service.db.command("insert", "c", documents=[{}]))
+        else:
+            with saferetry.record():
+                await done(service.db.c.insert_one({}))
+        raise ConnectionError
+
+    with pytest.raises(errors.RetryRefusedError):
+        await done(pay("a"))
+    assert len(service.stored()) == 1
+
+
+async def test_an_equal_write_after_an_unknown_outcome_is_refused(service):
+    orders = impatient(service)
+    service.proxy.arm(command="insert", times=2)
+    with saferetry.record():
+        with pytest.raises(ConnectionFailure):
+            await done(orders.insert_one({"n": 1}))
+        with pytest.raises(errors.RetryRefusedError):
+            await done(orders.insert_one({"n": 1}))
+        await done(orders.insert_one({"n": 2}))
+        await done(orders.insert_one({"n": 2}))
+    assert service.stored("n") == [1, 2, 2]
+
+
+async def test_a_write_that_found_no_server_has_had_no_effect(service):
+    service.proxy.arm(mode="refuse_new")
+    service.connect(serverSelectionTimeoutMS=100)
+    with saferetry.record() as record, pytest.raises(ConnectionFailure):
+        await service.insert(1)
+    service.proxy.recover()
+    assert record.writes[0].outcome is saferetry.Outcome.NOT_SENT
+
+
+async def test_strict_refuses_what_is_unprotected_or_unsettled(service, monkeypatch):
+    monkeypatch.setenv("SAFERETRY_STRICT", "true")
+    orders = impatient(service, strict=True)
+    with saferetry.record(), pytest.raises(errors.UnprotectedWriteError):
+        await done(orders.delete_many({}))
+    service.proxy.arm(command="insert", times=2)
+    with pytest.raises(errors.UnsettledWriteError), saferetry.record(), suppress(PyMongoError):
+        await done(orders.insert_one({}))
+
+
+async def test_a_repeatable_write_is_resent(service):
+    await service.insert(1)
+    service.proxy.arm(command="update")
+    with saferetry.record(), saferetry.repeatable():
+        result = await done(service.db.c.update_many({}, {"$set": {"n": 1}}))
+    assert (result.matched_count, result.modified_count) == (1, 0)
+
+
+async def test_a_wrapped_client_retries_a_write(service):
+    client = saferetry.wrap(service.api.plain_client(service.proxy.uri()))
+    service.proxy.arm(command="insert", times=3)
+    await done(client[service.db.name].c.insert_one({"n": 1}))
+    assert service.stored("n") == [1]
+
+
+async def test_a_lost_partition_prevents_the_commit(service):
+    @handler(service, key=("orders", 3, 0), recoverer=print)
+    async def pay(order):
+        await service.insert(order)
+        saferetry.kafka.partitions_lost([("orders", 3)])
+
+    with pytest.raises(errors.PartitionLostError):
+        await done(pay("a"))
+    assert service.stored() == []
+
+
+@sync_only
+async def test_a_propagated_function_is_rolled_back_with_its_handler(service):
+    @handler(service, recoverer=lambda failure: failure.writes)
+    async def pay(order):
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(saferetry.propagate(service.db.c.insert_one), [{}, {}]))
+        raise KeyError
+
+    assert [write.outcome.value for write in pay("a")] == ["not applied"] * 2
+    assert service.stored() == []

@@ -1,0 +1,147 @@
+"""The consumer loops, dead letters and FastStream middleware of release 0.1."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from aiokafka import AIOKafkaConsumer
+from confluent_kafka import Consumer, Producer, TopicPartition
+from faststream import AckPolicy
+from faststream.kafka import KafkaBroker
+
+import saferetry.kafka
+from saferetry._compat.kafka.messages import Message
+from tests.kafka.shop import consumer_settings
+from tests.support import eventually
+from tests.support.service import async_only
+from tests.upgrade import releases
+
+pytestmark = [
+    releases.uses_deprecated_api,
+    pytest.mark.apache_kafka,
+    pytest.mark.filterwarnings("ignore:(read|open)_text is deprecated"),
+]
+every_library = pytest.mark.parametrize("library", ["confluent-kafka", "kafka-python", "aiokafka"])
+
+
+def consume(library, shop, handle, **options):
+    settings = {"group_id": shop.name, "enable_auto_commit": False, "auto_offset_reset": "earliest"}
+    settings["bootstrap_servers"] = shop.kafka.address
+    settings["session_timeout_ms"] = 30_000
+    options.update(topics=shop.name, group=shop.name)
+
+    async def consume_async():
+        consumer = AIOKafkaConsumer(**settings)
+        await saferetry.kafka.arun(consumer, lambda raw: asyncio.to_thread(handle, raw), **options)
+
+    if library == "aiokafka":
+        asyncio.run(consume_async())
+    elif library == "kafka-python":
+        from kafka import KafkaConsumer  # noqa: PLC0415 - its import warns
+
+        saferetry.kafka.run(KafkaConsumer(**settings), handle, **options)
+    else:
+        dotted = {name.replace("_", "."): value for name, value in settings.items()}
+        saferetry.kafka.run(Consumer(dotted), handle, **options)
+
+
+def committed(shop):
+    with Consumer(consumer_settings(shop.kafka, {"group.id": shop.name})) as consumer:
+        return consumer.committed([TopicPartition(shop.name, 0)], timeout=30)[0].offset
+
+
+@every_library
+def test_a_message_is_put_off_only_until_it_has_written(library, shop):
+    seen = []
+
+    def handle(raw):
+        value = Message.of(raw).value.decode()
+        seen.append(value)
+        if seen == ["a", "b"]:
+            raise TimeoutError
+        shop.db.effects.insert_one({"value": value})
+        if value == "c":
+            raise TimeoutError
+
+    shop.produce("abcd")
+    with pytest.raises(TimeoutError):
+        consume(library, shop, handle, put_off_on=TimeoutError)
+    assert (seen, shop.effects, committed(shop)) == (list("abbc"), list("abc"), 2)
+
+
+@every_library
+def test_polls_during_a_slow_handler_lose_no_message(library, shop, monkeypatch):
+    from saferetry._compat.kafka import loop  # noqa: PLC0415 - its import patches PyMongo
+
+    held = threading.Event()
+    stop = threading.Event()
+    hold = loop.Loop._hold
+    monkeypatch.setattr(loop.Loop, "_hold", lambda *args: (hold(*args), held.set()))
+    seen = []
+
+    def handle(raw):
+        assert held.wait(60)
+        seen.append(Message.of(raw).offset)
+        if seen[-1] == 2:
+            stop.set()
+
+    shop.produce("abc")
+    consume(library, shop, handle, stop=stop)
+    assert (seen, committed(shop)) == ([0, 1, 2], 3)
+
+
+@every_library
+def test_a_rebalance_commits_what_is_done(library, open_shop):
+    shop = open_shop(partitions=2)
+    stop = threading.Event()
+    first = []
+    second = []
+
+    def produce_and_wait():
+        for partition in range(2):
+            shop.produce("a", partition)
+        eventually(lambda: len(first + second) >= shop.produced.total(), 60)
+
+    with ThreadPoolExecutor() as pool:
+        options = {"stop": stop, "commit_seconds": 600}
+        try:
+            pool.submit(consume, library, shop, first.append, **options)
+            produce_and_wait()
+            pool.submit(consume, library, shop, second.append, **options)
+            eventually(lambda: produce_and_wait() or second, 60)
+        finally:
+            stop.set()
+    positions = [(each.partition, each.offset) for each in map(Message.of, first + second)]
+    assert len(set(positions)) == len(positions) == shop.produced.total()
+
+
+@async_only
+async def test_faststream_commits_messages_and_produces_dead_letters(service, shop):
+    producer = Producer({"bootstrap.servers": shop.kafka.address})
+    middleware = saferetry.kafka.faststream_middleware(
+        shop.name,
+        guarantee="transaction",
+        client=service.client,
+        fatal=ValueError,
+        recoverer=saferetry.kafka.dead_letter(producer, shop.dead),
+    )
+    broker = KafkaBroker(shop.kafka.address, middlewares=[middleware], logger=None)
+
+    @broker.subscriber(
+        shop.name,
+        group_id=shop.name,
+        ack_policy=AckPolicy.NACK_ON_ERROR,
+        auto_offset_reset="earliest",
+    )
+    async def on_order(body: str):
+        await service.insert(body)
+        if body == "bad":
+            raise ValueError
+
+    shop.produce(["bad", "good"])
+    async with broker:
+        await broker.start()
+        assert await asyncio.to_thread(eventually, service.stored, 60) == ["good"]
+    (letter,) = shop.dead_letters(1, timeout=60)
+    assert (letter.value(), dict(letter.headers())["saferetry-reason"]) == (b"bad", b"fatal")
