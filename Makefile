@@ -73,7 +73,7 @@ kafka: $(VENV)/.dev
 	@$(BIN)/python -m tests.support.prepare_kafka
 
 test-kafka: kafka mongod
-	KAFKA_SERVER=apache $(PYTEST) -m kafka $(PYTEST_ARGS)
+	KAFKA_SERVER=apache $(PYTEST) -m kafka --timeout 300 $(PYTEST_ARGS)
 
 test-upgrade: kafka mongod
 	KAFKA_SERVER=apache $(PYTEST) -m history tests/upgrade $(PYTEST_ARGS)
