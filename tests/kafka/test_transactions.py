@@ -1,5 +1,6 @@
 """What the outbox relay relies on in Apache Kafka, shown with plain clients."""
 
+import threading
 from contextlib import closing
 
 import pytest
@@ -12,6 +13,8 @@ from confluent_kafka import (
     TopicPartition,
 )
 
+from saferetry._kafka.retries import retry_until
+
 pytestmark = pytest.mark.apache_kafka
 
 TIMEOUT = 60.0  # seconds
@@ -23,6 +26,8 @@ def group(shop):
     """A consumer that never joins its group."""
     settings = {"bootstrap.servers": shop.kafka.address, "group.id": shop.name, "log_level": 0}
     with closing(Consumer(settings)) as consumer:
+        # A new broker needs a moment to load its group coordinator.
+        retry_until(threading.Event(), TIMEOUT)(receipt_of, consumer, shop.name)
         yield consumer
 
 

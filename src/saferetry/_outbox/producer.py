@@ -24,7 +24,7 @@ T = TypeVar("T")
 # All durations are in seconds.
 _WAIT_SLICE = 2.0
 _RETRY_PAUSE = 0.1
-_OFFSETS_TIMEOUT = 7.0  # this call cannot be resumed, so it must end within the lease
+_OFFSETS_TIMEOUT = 5.0  # this call cannot be resumed, so it must end within the lease
 _REQUEST_TIMEOUT = 20.0
 
 _PRODUCER_OVERRIDES = {
