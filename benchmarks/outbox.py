@@ -1,0 +1,188 @@
+"""Measure the outbox on Apache Kafka: the cost of publishing, and the relay's rate and latency.
+
+The handler's variants alternate, so that a change in machine load affects all of them.
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import multiprocessing
+import random
+import resource
+import statistics
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import closing, contextmanager, nullcontext
+from unittest.mock import patch
+
+from confluent_kafka import Message
+
+import saferetry
+from benchmarks.kafka import PARTITIONS, committed_messages, create_filled_topic, store_sale
+from saferetry import App
+from saferetry._demo.mongod import Mongod
+from saferetry._outbox.relay import Relay
+from tests.kafka.shop import FAST_JOIN_SETTINGS
+from tests.support import random_name
+from tests.support.broker import Broker
+from tests.support.kraft import KraftCluster
+from tests.support.topic_reader import open_reader
+
+PAYLOAD = b"x" * 300
+HANDLED_MESSAGES = 3_000
+LATENCY_SAMPLES = 100
+FILL_BATCH = 5_000
+
+BASELINE = "without publish"
+STAGING = "publish, no relay"
+RELAYING = "publish, relay in the process"
+
+
+@contextmanager
+def open_app(uri: str, name: str) -> Iterator[App]:
+    """Provide an app whose database and output topic have its name."""
+    with saferetry.MongoClient(uri, w="majority") as client:
+        yield App(name, client, database=name)
+
+
+def create_output(broker: Broker) -> str:
+    """Create an output topic and return its name."""
+    name = random_name("outbox")
+    broker.create_topic(name, PARTITIONS)
+    return name
+
+
+@contextmanager
+def running(app: App, address: str) -> Iterator[None]:
+    """Run an app in the background."""
+    with ThreadPoolExecutor(1) as pool:
+        run = pool.submit(app.run, {"bootstrap.servers": address, **FAST_JOIN_SETTINGS})
+        try:
+            yield
+        finally:
+            app.stop()
+        run.result()
+
+
+def fill(app: App, count: int) -> None:
+    """Publish `count` messages."""
+
+    @app.once(key="first")
+    def publish_many(first: int) -> None:
+        for number in range(first, min(first + FILL_BATCH, count)):
+            app.publish(app.name, PAYLOAD, key=str(number))
+
+    for first in range(0, count, FILL_BATCH):
+        publish_many(first)
+
+
+def handler_rate(broker: Broker, uri: str, variant: str) -> float:
+    """Return the messages per second of a handler with `together=100` and two writes."""
+    topic = create_filled_topic(broker, HANDLED_MESSAGES)
+    call_times = []
+    nearly_done = threading.Event()
+    idle_relay = patch.object(Relay, "_compete") if variant == STAGING else nullcontext()
+    with open_app(uri, create_output(broker)) as app:
+        database = app.client[app.name]
+
+        @app.topic(topic, together=100)
+        def handle(message: Message) -> None:
+            call_times.append(time.perf_counter())
+            store_sale(database, message)
+            if variant != BASELINE:
+                app.publish(app.name, PAYLOAD, key=str(message.offset()))
+            if len(call_times) == HANDLED_MESSAGES:
+                nearly_done.set()
+
+        if variant != BASELINE:
+            fill(app, 1)  # creates the indexes, and makes the relay active from the start
+        with idle_relay, running(app, broker.address):
+            nearly_done.wait()  # polling earlier would take CPU time from the consumer
+            while committed_messages(database, app.name) < HANDLED_MESSAGES:
+                time.sleep(0.005)
+            return HANDLED_MESSAGES / (time.perf_counter() - call_times[0])
+
+
+def drain(address: str, uri: str, name: str) -> tuple[float, float]:
+    """Relay a backlog, and return the messages per second and this process's peak memory in MB."""
+    with open_app(uri, name) as app:
+        remaining = app.client[name].saferetry_outbox.estimated_document_count
+        backlog = remaining()
+        with running(app, address):
+            # Counting the start would flatter the larger backlog.
+            while (count := remaining()) == backlog:
+                time.sleep(0.02)
+            started = time.perf_counter()
+            while remaining():
+                time.sleep(0.05)
+            rate = count / (time.perf_counter() - started)
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return rate, peak / (1e6 if sys.platform == "darwin" else 1e3)
+
+
+def drain_in_new_process(broker: Broker, uri: str, backlog: int) -> tuple[float, float]:
+    """Publish a backlog, and call `drain` where nothing else has used memory."""
+    name = create_output(broker)
+    with open_app(uri, name) as app:
+        fill(app, backlog)
+    # A spawned process would inherit this one's peak.
+    with ProcessPoolExecutor(1, multiprocessing.get_context("forkserver")) as pool:
+        return pool.submit(drain, broker.address, uri, name).result()
+
+
+def latencies(broker: Broker, uri: str) -> list[float]:
+    """Return the milliseconds from each call's commit to a `read_committed` consumer."""
+    name = create_output(broker)
+    samples = []
+    with open_app(uri, name) as app, closing(open_reader(broker, name)) as reader:
+
+        @app.once(key="number")
+        def publish_one(number: int) -> None:
+            app.publish(name, PAYLOAD, key=str(number))
+
+        with running(app, broker.address):
+            for number in range(LATENCY_SAMPLES + 1):
+                time.sleep(random.uniform(0, 0.1))  # out of step with the relay's polls
+                publish_one(number)
+                committed = time.perf_counter()
+                while reader.poll().error():
+                    pass
+                samples.append(1000 * (time.perf_counter() - committed))
+    return samples[1:]  # the first one has waited for the relay to start
+
+
+def report_handlers(broker: Broker, uri: str, rounds: int) -> float:
+    """Print each variant's median rate and ratio, and return the rate of publishing."""
+    rates: dict[str, list[float]] = {BASELINE: [], STAGING: [], RELAYING: []}
+    for _ in range(rounds):
+        for variant, measured in rates.items():
+            measured.append(handler_rate(broker, uri, variant))
+    print(f"{'together=100':30}{'messages/s':>12}{'ratio':>8}")
+    for variant, measured in rates.items():
+        ratios = [rate / baseline for rate, baseline in zip(measured, rates[BASELINE], strict=True)]
+        print(f"{variant:30}{statistics.median(measured):12.0f}{statistics.median(ratios):8.2f}")
+    return statistics.median(rates[STAGING])
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.outbox", description=__doc__)
+    parser.add_argument("--rounds", type=int, default=5, help="measurements per handler variant")
+    parser.add_argument("--backlogs", type=int, nargs="*", default=[50_000, 500_000])
+    options = parser.parse_args()
+    logging.disable()
+    with Broker(KraftCluster(1)) as broker, Mongod() as server:
+        deciles = statistics.quantiles(latencies(broker, server.uri), n=10)
+        print(f"latency: median {deciles[4]:.0f} ms, 90th percentile {deciles[8]:.0f} ms\n")
+        publishing = report_handlers(broker, server.uri, options.rounds)
+        print(f"\n{'backlog':30}{'messages/s':>12}{'to publish':>12}{'peak MB':>10}")
+        for backlog in options.backlogs:
+            rate, memory = drain_in_new_process(broker, server.uri, backlog)
+            print(f"{backlog:<30,}{rate:12.0f}{rate / publishing:12.1f}{memory:10.0f}")
+
+
+if __name__ == "__main__":
+    main()
