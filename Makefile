@@ -6,6 +6,7 @@
 #   make test-kafka    the Kafka tests on Apache Kafka; needs Java 17 and Maven
 #   make test-upgrade  releases 0.1 and 0.2 beside this one, on Apache Kafka; needs the git history
 #   make chaos         consumers under faults on three Kafka brokers: MESSAGES=20000 MODES=batch PROTOCOLS=consumer
+#   make chaos-outbox  topic to MongoDB to topic under faults: MESSAGES=20000 MODES=batch TOPOLOGY=sharded
 #   make matrix        the tests on MongoDB 6.0, 7.0, 8.0 and 8.3: VERSIONS="7.0 8.3"
 #   make campaign      random handlers under random faults: SEED=7 RECORDS=4000 NODES=3 MONGODB=8.3 PYMONGO=4.17.0
 #                      on a sharded cluster: TOPOLOGY=sharded; until so many faults were seen: FAULTS=10000
@@ -35,7 +36,7 @@ export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help mongod kafka demo test test-kafka test-upgrade chaos pytest matrix lint format packages example campaign campaign-long mutants soak driver-suite suites bench docs clean
+.PHONY: help mongod kafka demo test test-kafka test-upgrade chaos chaos-outbox pytest matrix lint format packages example campaign campaign-long mutants soak driver-suite suites bench docs clean
 .DELETE_ON_ERROR:
 
 help:
@@ -81,6 +82,10 @@ test-upgrade: kafka mongod
 chaos: kafka mongod
 	$(BIN)/python -m tests.chaos --messages $(or $(MESSAGES),20000) \
 		$(if $(MODES),--modes $(MODES)) $(if $(PROTOCOLS),--protocols $(PROTOCOLS))
+
+chaos-outbox: kafka mongod
+	$(BIN)/python -m tests.chaos.outbox --messages $(or $(MESSAGES),20000) --topology $(TOPOLOGY) \
+		$(if $(MODES),--modes $(MODES))
 
 matrix:
 	@failed=; for version in $(VERSIONS); do \
@@ -157,6 +162,7 @@ suites:
 bench: $(VENV)/.dev
 	$(BIN)/python -m benchmarks.client
 	$(BIN)/python -m benchmarks.kafka
+	$(BIN)/python -m benchmarks.outbox
 
 docs: $(VENV)/.dev
 	$(PIP_INSTALL) --group docs

@@ -30,6 +30,7 @@ nav:
       - typed-messages.md
       - dead-letters.md
       - outbox.md
+      - outbox-relay.md
       - deadlines.md
       - testing.md
       - operations.md
