@@ -15,7 +15,7 @@
 #   make soak          a million calls through one client, checking for leaks: RECORDS=20000
 #   make driver-suite  the driver's own tests with our clients, half an hour: FILES="test/test_bulk.py"
 #   make suites        beanie's own tests with our clients: BEANIE=its-checkout, else git downloads it
-#   make bench         what it costs, as ratios to plain PyMongo
+#   make bench         what it costs, as ratios to plain PyMongo; needs Java and Maven
 #   make docs          the documentation, as a site in .out/site
 PYTHON ?= python3
 VENV ?= .venv
@@ -161,7 +161,11 @@ suites:
 
 bench: $(VENV)/.dev
 	$(BIN)/python -m benchmarks.client
+	$(BIN)/python -m benchmarks.client --nodes 3
+	$(BIN)/python -m benchmarks.scaling
 	$(BIN)/python -m benchmarks.kafka
+	$(BIN)/python -m benchmarks.kafka --nodes 3
+	$(BIN)/python -m benchmarks.partitions
 	$(BIN)/python -m benchmarks.outbox
 
 docs: $(VENV)/.dev

@@ -165,7 +165,7 @@ def print_rates(rates: dict[str, list[float]]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.kafka", description=__doc__)
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=1, help="replica set size")
-    parser.add_argument("--rounds", type=int, default=5, help="measurements per variant")
+    parser.add_argument("--rounds", type=int, default=3, help="measurements per variant")
     options = parser.parse_args()
     logging.disable()
     server = Mongod() if options.nodes == 1 else ReplicaSet(proxied=False)
