@@ -4,6 +4,7 @@ import pytest
 
 from saferetry._compat import interception
 from saferetry._driver.binding import install_binding
+from saferetry._transaction.transaction import ServerTransaction
 from tests.kafka.conftest import kafka, open_shop, shop
 from tests.support.driving import api, short_heartbeats
 from tests.support.service import service
@@ -26,5 +27,6 @@ def temporary_interception(monkeypatch):
             monkeypatch.setattr(owner, name, vars(owner)[name])
     for cursor in interception.GRIDFS_CURSORS:
         monkeypatch.setattr(cursor, "session", cursor.session)
+    monkeypatch.setattr(ServerTransaction, "session_for", ServerTransaction.session_for)
     interception.install.cache_clear()
     interception.install()

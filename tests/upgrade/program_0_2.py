@@ -4,15 +4,12 @@ import json
 import sys
 import time
 
-import pymongo
-
 import saferetry
 
 role, uri, name, member, kafka = sys.argv[1:]
 client = saferetry.MongoClient(uri)
 db = client.get_database()
 app = saferetry.App(name, client)
-plain = pymongo.MongoClient(uri).get_database()  # 0.2 can lose writes outside its handlers
 
 
 def apply(value):
@@ -34,9 +31,9 @@ def call_every_job():
     """Call all keys from the first on, so that members repeat and race each other's calls."""
     number = 0
     while True:
-        if plain.jobs.find_one({"_id": number}):
+        if db.jobs.find_one({"_id": number}):
             result = pay(number, {"amount": 20.0, "lines": ["book"]})
-            plain.results.insert_one({"value": str(number), "member": member, **result})
+            db.results.insert_one({"value": str(number), "member": member, **result})
             number += 1
         else:
             time.sleep(0.005)

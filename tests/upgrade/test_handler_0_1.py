@@ -158,3 +158,16 @@ async def test_a_propagated_function_is_rolled_back_with_its_handler(service):
 
     assert [write.outcome.value for write in pay("a")] == ["not applied"] * 2
     assert service.stored() == []
+
+
+async def test_a_plain_client_may_read_but_not_write_beside_a_transaction(service):
+    @handler(service)
+    async def pay(order):
+        await service.insert(order)
+        if list(service.plain_db.c.find()):
+            service.plain_db.c.insert_one({})
+
+    await done(pay("a"))
+    with pytest.raises(errors.ConfigurationError, match="another client"):
+        await done(pay("b"))
+    assert service.stored() == ["a"]

@@ -5,15 +5,34 @@ import sys
 from contextlib import ExitStack
 
 import pytest
+from pymongo import MongoClient
 
 from saferetry._demo.process import Process
-from tests.kafka.shop import consumer_settings
-from tests.support import eventually
+from tests.kafka.shop import Shop, consumer_settings
+from tests.support import Mongod, eventually
 from tests.upgrade import releases
 
 pytestmark = [pytest.mark.history, pytest.mark.timeout(600)]
 PARTITIONS = 4
 PATIENCE = 180  # seconds; 0.2 waits for the server to expire a newer member's abandoned transaction
+
+
+@pytest.fixture
+def uri(monkeypatch):
+    """A database on MongoDB 6.0. On newer servers, a consumer of 0.2 can fail all by itself."""
+    monkeypatch.delenv("LAB_MONGOD", raising=False)
+    monkeypatch.setenv("LAB_MONGODB_SERIES", "6.0")
+    with Mongod() as server:
+        assert server.version.startswith("6.0")
+        yield f"mongodb://127.0.0.1:{server.port}/shop?directConnection=true"
+
+
+@pytest.fixture
+def shop(kafka, uri):
+    with MongoClient(uri) as admin:
+        shop = Shop(kafka, uri, admin, "shop")
+        kafka.create_topic(shop.name, PARTITIONS)
+        yield shop
 
 
 class Deployment:
@@ -64,8 +83,7 @@ class Deployment:
 
 
 @pytest.mark.parametrize("role", ["caller", "consumer"])
-def test_an_upgrade_and_a_downgrade_do_all_work_once(role, open_shop, uri, tmp_path):
-    shop = open_shop(partitions=PARTITIONS)
+def test_an_upgrade_and_a_downgrade_do_all_work_once(role, shop, uri, tmp_path):
     shop.db.create_collection("effects")
     old = releases.extract("0.2", tmp_path)
     new = releases.CURRENT

@@ -40,13 +40,14 @@ from saferetry._driver.topology import is_standalone
 from saferetry._driver.types import AnyClient, AnySession
 from saferetry._retry.client_state import state_of
 from saferetry._steps import Steps, run, run_async
+from saferetry._transaction.transaction import ServerTransaction
 
 OWNERS = (Collection, AsyncCollection, Database, AsyncDatabase, MongoClient, AsyncMongoClient)
 GRIDFS_CURSORS: tuple[Any, ...] = (GridOutCursor, AsyncGridOutCursor)
 
 marker_namespaces: set[str] = set()
 
-_is_inside_call = ContextVar("saferetry_inside_call", default=False)
+_current_call: ContextVar[Call | None] = ContextVar("saferetry_call", default=None)
 
 
 @cache
@@ -59,6 +60,21 @@ def install() -> None:
             wrap_function_wrapper(owner, name, partial(_intercept, runner, name))
     for cursor in GRIDFS_CURSORS:
         cursor.session = property(partial(_applications_session, cursor.session.fget))
+    wrap_function_wrapper(ServerTransaction, "session_for", _session_for)
+
+
+def _session_for(
+    original: Callable[[AnyClient], AnySession | None],
+    _transaction: object,
+    args: tuple[AnyClient],
+    _kwargs: object,
+) -> AnySession | None:
+    """Let a plain client read beside a record's transaction. Its writes would be repeated."""
+    (client,) = args
+    call = _current_call.get()
+    if is_ours(client) or current_record() is None or (call is not None and call.may_write):
+        return original(client)
+    return None
 
 
 def _applications_session(
@@ -90,14 +106,15 @@ def _intercept(
 
 def is_bookkeeping(call: Call) -> bool:
     """Return whether a call concerns one of saferetry's own collections."""
-    return call.namespace in marker_namespaces or ".saferetry_" in call.namespace
+    is_reserved = call.namespace in marker_namespaces or ".saferetry_" in call.namespace
+    return is_reserved and is_ours(call.client)
 
 
 def observe(call: Call) -> Steps[Any]:
     """Make a call under the rules of the current record."""
-    if _is_inside_call.get() or is_bookkeeping(call):
+    if _current_call.get() or is_bookkeeping(call):
         return (yield call.send)
-    token = _is_inside_call.set(True)
+    token = _current_call.set(call)
     try:
         record = current_record()
         if record is not None:
@@ -106,7 +123,7 @@ def observe(call: Call) -> Steps[Any]:
             _check_stray_write(call)
         return (yield call.send)
     finally:
-        _is_inside_call.reset(token)
+        _current_call.reset(token)
 
 
 def _call_in_record(call: Call, record: Record) -> Steps[Any]:
