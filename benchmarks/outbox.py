@@ -33,8 +33,8 @@ from tests.support.kraft import KraftCluster
 from tests.support.topic_reader import open_reader
 
 PAYLOAD = b"x" * 300
-HANDLED_MESSAGES = 3_000
-LATENCY_SAMPLES = 100
+HANDLED_MESSAGES = 2_000
+LATENCY_SAMPLES = 60
 FILL_BATCH = 5_000
 
 BASELINE = "without publish"
@@ -170,7 +170,7 @@ def report_handlers(broker: Broker, uri: str, rounds: int) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.outbox", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5, help="measurements per handler variant")
+    parser.add_argument("--rounds", type=int, default=3, help="measurements per handler variant")
     parser.add_argument("--backlogs", type=int, nargs="*", default=[50_000, 500_000])
     options = parser.parse_args()
     logging.disable()
