@@ -59,8 +59,8 @@ async def test_copying_and_pickling_behave_as_in_pymongo(
         for original in (client, client.shop.orders.find()):
             try:
                 duplicate = clone(original)
-            except (TypeError, AttributeError, pickle.PicklingError) as exc:
-                outcomes.append(type(exc).__name__)
+            except (TypeError, AttributeError, pickle.PicklingError):
+                outcomes.append("refused")  # the type depends on the first unpicklable attribute
             else:
                 outcomes.append(type(duplicate).__name__)
                 if original is client:

@@ -98,7 +98,7 @@ async def test_equivalent_arguments_get_the_stored_result(handle):
 
 async def test_record_without_version_2_is_compared_as_by_0_2(service, handle):
     results = [await done(handle(key, first)) for key, (first, _) in DIFFERENT.items()]
-    await done(service.db.saferetry_records.update_many({}, {"$unset": {"arguments_v2": 1}}))
+    service.records.update_many({}, {"$unset": {"arguments_v2": 1}})
     assert [await done(handle(key, second)) for key, (_, second) in DIFFERENT.items()] == results
 
 

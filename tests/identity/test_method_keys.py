@@ -30,7 +30,7 @@ def customer(service):
 
 
 def keep_only_as_stored_by_0_2(service, key):
-    records = service.plain_db.saferetry_records
+    records = service.records
     records.delete_many({"_id.key": {"$ne": key}})
     assert records.update_many({}, {"$unset": {"arguments_v2": 1, "is_copy": 1}}).matched_count == 1
 
@@ -50,7 +50,7 @@ async def test_call_that_0_2_completed_for_an_unknown_object_is_refused(service,
             await done(customer(name).bill("may"))
     assert await done(customer("eve").bill("may", amount=6)) == "eve"
 
-    records = service.plain_db.saferetry_records
+    records = service.records
     record = records.find_one_and_delete({"_id.key": FORMER_KEY})
     record["_id"]["key"] = "ann/may"
     records.insert_one(record)

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from pymongo import WriteConcern
 
 from saferetry import App, Settings
 from tests.conftest import RawClient
@@ -29,6 +30,7 @@ class Service:
         client_options: Keyword arguments, such as credentials, for each client of the app.
         db: The database as accessed through `client`, for use in handlers.
         plain_db: The same database through a plain PyMongo client that bypasses the proxy.
+        records: Its idempotency records. A change is majority-committed, so the app sees it.
         runs: How many times the handlers decorated with `once` have run in total.
     """
 
@@ -38,6 +40,9 @@ class Service:
         self.api = api
         self.proxy = proxy
         self.plain_db = admin[database]
+        self.records = self.plain_db.get_collection(
+            "saferetry_records", write_concern=WriteConcern("majority")
+        )
         self.client_options = client_options
         self.app = App(random_name("app"))
         self.log = CommandLog()

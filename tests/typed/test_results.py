@@ -328,6 +328,6 @@ async def test_records_are_shared_with_0_2(service):
     plain = {"total": "1.50", "note": ""}
     assert service.stored("result", "saferetry_records") == [[1, 2], plain]
 
-    service.db.saferetry_records.update_many({}, {"$unset": {"arguments_v2": 1, "result_v2": 1}})
+    service.records.update_many({}, {"$unset": {"arguments_v2": 1, "result_v2": 1}})
     assert deploy(service, Point, None)("point").y == 2
     assert deploy(service, Receipt, None)("model") == plain  # 0.2 cannot have returned a model
