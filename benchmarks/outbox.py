@@ -14,9 +14,11 @@ import statistics
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext
+from itertools import pairwise
 from unittest.mock import patch
 
 from confluent_kafka import Message
@@ -34,6 +36,8 @@ from tests.support.topic_reader import open_reader
 
 PAYLOAD = b"x" * 300
 HANDLED_MESSAGES = 2_000
+PAIRED_MESSAGES = 10_000
+WARM_UP_BATCHES = 16
 LATENCY_SAMPLES = 60
 FILL_BATCH = 5_000
 
@@ -107,6 +111,51 @@ def handler_rate(broker: Broker, uri: str, variant: str) -> float:
             return HANDLED_MESSAGES / (time.perf_counter() - call_times[0])
 
 
+def paired_publishing_ratio(broker: Broker, uri: str) -> float:
+    """Return the throughput of a handler that publishes over one that does not, without a relay.
+
+    Separate runs differ by more than this cost. Here one worker alternates between the batches of
+    both handlers, and each is charged the time from the previous commit to its own.
+    """
+    plain_topic = create_filled_topic(broker, PAIRED_MESSAGES)
+    publishing_topic = create_filled_topic(broker, PAIRED_MESSAGES)
+    handled = []  # the topic of each message
+    commits = []  # the time, and how many messages had been handled
+
+    def on_event(event: saferetry.events.Event) -> None:
+        if event.kind == "done":
+            commits.append((time.perf_counter(), len(handled)))
+
+    with open_app(uri, create_output(broker)) as app:
+        database = app.client[app.name]
+
+        @app.topic(plain_topic, together=100)
+        def store(message: Message) -> None:
+            handled.append(plain_topic)
+            store_sale(database, message)
+
+        @app.topic(publishing_topic, together=100)
+        def store_and_publish(message: Message) -> None:
+            handled.append(publishing_topic)
+            store_sale(database, message)
+            app.publish(app.name, PAYLOAD, key=str(message.offset()))
+
+        fill(app, 1)  # creates the indexes
+        stop_listening = saferetry.events.listen(on_event)
+        with patch.object(Relay, "_compete"), running(app, broker.address):
+            while len(handled) < 2 * PAIRED_MESSAGES:
+                time.sleep(0.5)
+        stop_listening()
+
+    seconds = Counter()
+    messages = Counter()
+    for (started, first), (ended, last) in pairwise(commits[WARM_UP_BATCHES:]):
+        seconds[handled[first]] += ended - started
+        messages[handled[first]] += last - first
+    rates = {topic: messages[topic] / seconds[topic] for topic in messages}
+    return rates[publishing_topic] / rates[plain_topic]
+
+
 def drain(address: str, uri: str, name: str) -> tuple[float, float]:
     """Relay a backlog, and return the messages per second and this process's peak memory in MB."""
     with open_app(uri, name) as app:
@@ -178,6 +227,8 @@ def main() -> None:
         deciles = statistics.quantiles(latencies(broker, server.uri), n=10)
         print(f"latency: median {deciles[4]:.0f} ms, 90th percentile {deciles[8]:.0f} ms\n")
         publishing = report_handlers(broker, server.uri, options.rounds)
+        ratio = paired_publishing_ratio(broker, server.uri)
+        print(f"{'no relay, alternating batches':42}{ratio:8.2f}")
         print(f"\n{'backlog':30}{'messages/s':>12}{'to publish':>12}{'peak MB':>10}")
         for backlog in options.backlogs:
             rate, memory = drain_in_new_process(broker, server.uri, backlog)
