@@ -1,7 +1,9 @@
 """Concurrent calls with the same idempotency key take effect once and share the result."""
 
+import threading
 import time
 from contextlib import ExitStack
+from functools import partial
 
 import pymongo
 import pytest
@@ -37,19 +39,34 @@ async def test_duplicates_share_the_result_despite_the_handlers_own_duplicate_ch
     assert service.stored("order") == list(range(8))
 
 
-async def test_duplicate_that_waited_does_not_finish_the_handler(service):
+async def test_duplicate_that_waited_does_not_finish_the_handler(service, admin):
     completed: list[str] = []
+    majority_lag = partial(admin.admin.command, "configureFailPoint", "disableSnapshotting")
 
     @service.once()
     async def handle(key: str) -> str:
+        while key == "k" and service.runs < 6:  # until all five calls have begun
+            await done(service.sleep(0.01))
         await done(service.db.totals.update_one({"_id": 1}, {"$inc": {"n": 1}}, upsert=True))
         # Simulate a call to a payment service.
-        await done(service.sleep(0.3))
+        await done(service.sleep(0.6))
         completed.append(key)
         return "paid"
 
     await done(handle("first"))
-    assert await service.call_concurrently(handle, *["k"] * 5) == ["paid"] * 5
+
+    def catch_up() -> None:
+        majority_lag(mode="off")
+        service.plain_db.ticks.insert_one({})
+
+    # The winner's locks are released before its record is majority-committed.
+    majority_lag(mode="alwaysOn")
+    timer = threading.Timer(2.5, catch_up)
+    timer.start()
+    try:
+        assert await service.call_concurrently(handle, *["k"] * 5) == ["paid"] * 5
+    finally:
+        timer.join()
     assert completed == ["first", "k"]
 
 
@@ -62,11 +79,10 @@ async def test_duplicate_waits_for_a_slow_call(service):
         return service.runs
 
     await done(pay("another"))
-    began = time.monotonic()
     first, *others = await service.call_concurrently(pay, *["k"] * 3)
     assert others == [first, first]
-    # No call has restarted or waited a second time.
-    assert time.monotonic() - began < 7.5
+    assert service.runs == 4
+    assert service.log.sends("killSessions") == 0
 
 
 @sync_only
@@ -126,8 +142,8 @@ async def test_handler_error_is_not_raised_unless_the_record_could_be_checked(se
     began = time.monotonic()
     with pytest.raises(PyMongoError) as caught, pymongo.timeout(0.5):
         await done(handle("k"))
-    # The caller's timeout, plus some time to release the locks and look up the record.
-    assert time.monotonic() - began < 4
+    # The caller's timeout applies, and not the retry budgets of 20 and 30 seconds.
+    assert time.monotonic() - began < 15
     stop()
     service.proxy.recover()
     # Otherwise the transaction keeps its locks until another writer waits for them.

@@ -194,7 +194,7 @@ class Attempt:
 
     def _is_completed_elsewhere(self) -> Steps[bool]:
         try:
-            return (yield from self._store.find(self._work.identity)) is not None
+            return (yield from self._store.seems_complete(self._work.identity))
         except AlreadyCompletedError:
             return True
         except (PyMongoError, SafeRetryError):

@@ -66,6 +66,10 @@ class CompletionStore(Protocol):
             AlreadyCompletedError: the work is complete, and the store keeps no record for it.
         """
 
+    def seems_complete(self, identity: CallIdentity, /) -> Steps[bool]:
+        """Return whether an attempt should stop and look the work up again; raises like `find`."""
+        return (yield from self.find(identity)) is not None
+
     def save(self, identity: CallIdentity, result: Any, session: AnySession, /) -> Steps[None]:
         """Mark the work as complete, in the session's transaction.
 

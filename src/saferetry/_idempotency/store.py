@@ -102,27 +102,31 @@ class RecordStore(CompletionStore):
         identity: CallIdentity,
         session: AnySession | None = None,
         *,
-        linearizable: bool = False,
+        read_concern: str | None = None,
     ) -> Steps[Document | None]:
         """Return the record of a call, as the majority or the session's transaction sees it.
 
         Args:
             identity: the call.
             session: read in this session's transaction.
-            linearizable: use that read concern, which needs a timeout; see `confirm`.
+            read_concern: a level in place of "majority".
 
         Raises:
             KeyReusedError: the record is of different work.
         """
         collection = self._collection
-        if linearizable:
-            collection = collection.with_options(read_concern=ReadConcern("linearizable"))
+        if read_concern is not None:
+            collection = collection.with_options(read_concern=ReadConcern(read_concern))
         query = {"_id": identity.record_id}
         record = yield lambda: collection.find_one(query, session=session)
         if record is None:
             return None
         identity.check_same_work(record, self.client)
         return {"result": None, **record}
+
+    def seems_complete(self, identity: CallIdentity) -> Steps[bool]:
+        """Return whether the primary has a record: a commit unlocks before it is durable."""
+        return (yield from self.find(identity, read_concern="local")) is not None
 
     def confirm(self, identity: CallIdentity) -> Steps[Document | None]:
         """Return the record of a call, waiting for a commit that is under way.
@@ -137,7 +141,7 @@ class RecordStore(CompletionStore):
         budget = state_of(self.client).settings.record_ms / 1000
         timeout = min(max(budget, _MIN_CONFIRM_TIMEOUT), _MAX_CONFIRM_TIMEOUT)
         with independent_timeout(timeout, at_least=1.0):
-            return (yield from self.find(identity, linearizable=True))
+            return (yield from self.find(identity, read_concern="linearizable"))
 
     def save(self, identity: CallIdentity, result: Any, session: AnySession) -> Steps[None]:
         """Insert the record of a call in the session's transaction.
