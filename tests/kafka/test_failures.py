@@ -222,12 +222,17 @@ def test_retry_on_pauses_one_partition_while_others_continue(
     shop.produce(range(50), 1)
     app = shop.app()
     timeouts = iter(range(3))
+    other_partition_is_done = threading.Event()
 
     @app.topic(shop.name, together=3, retry_on=TimeoutError, dead_letters=shop.dead)
     def add(message) -> None:
-        if message.value() == b"a1" and next(timeouts, None) is not None:
+        if message.value() == b"a1" and (
+            next(timeouts, None) is not None or not other_partition_is_done.is_set()
+        ):
             raise TimeoutError("the bank is closed")
         app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
+        if message.value() == b"49":
+            other_partition_is_done.set()
 
     shop.consume(app)
     assert [value for value in shop.effects if value.startswith("a")] == ["a0", "a1", "a2"]

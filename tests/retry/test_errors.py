@@ -311,7 +311,8 @@ async def test_connection_opened_before_replica_set_initiation_is_replaced(api: 
 
 async def test_timeout_of_zero_overrides_the_client_timeout(store: Store) -> None:
     orders = store.orders(timeoutMS=200)
-    await done(orders.find_one())
+    with pymongo.timeout(30):  # connecting may take longer than timeoutMS
+        await done(orders.find_one())
     store.proxy.arm(command="update", mode="delay_reply", delay=0.4)
     with pymongo.timeout(0):
         await done(orders.update_one({"_id": 1}, {"$inc": {"n": 1}}))

@@ -1,8 +1,10 @@
 """`saferetry doctor` through mongos."""
 
 import pytest
+from pymongo import monitoring
 
 from saferetry._cli.doctor import examine
+from tests.support import CommandLog
 
 
 @pytest.fixture
@@ -17,11 +19,17 @@ def doctor(cluster, login, database_name):
     return run
 
 
-def test_the_probe_passes_through_two_mongos(doctor, cluster, admin, database_name):
+def test_the_probe_passes_through_two_mongos(doctor, cluster, admin, database_name, monkeypatch):
+    log = CommandLog()
+    monkeypatch.setattr(
+        monitoring, "_LISTENERS", monitoring._LISTENERS._replace(command_listeners=[log])
+    )
     # The wide latency window lets the driver pick either mongos for each command.
     uri = f"{cluster.uri(database_name)}&localThresholdMS=10000"
     for _ in range(5):
+        log.clear()
         findings = doctor(uri, with_probe=True)
+        assert len(log.servers("update")) == 1
         assert [finding for finding in findings.values() if finding.is_wrong] == []
         assert "after killSessions" in findings["facts"].found
     assert admin[database_name].list_collection_names() == []

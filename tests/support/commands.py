@@ -45,6 +45,10 @@ class CommandLog(CommandListener):
         """Count the commands sent with one of these names, or all if no name is given."""
         return len(self.commands(*names))
 
+    def servers(self, name: str) -> set[tuple[str, int | None]]:
+        """Return the addresses to which the commands of this name were sent."""
+        return {event.connection_id for event in list(self._started) if event.command_name == name}
+
     def clear(self) -> None:
         """Discard the recorded commands and failures."""
         self.failures.clear()
