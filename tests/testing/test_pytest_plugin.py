@@ -45,7 +45,7 @@ def test_async(async_mock_client):
 def test_each_test_gets_an_empty_server(tmp_path):
     (tmp_path / "test_billing.py").write_text(USERS_TESTS)
     result = subprocess.run(
-        [sys.executable, "-m", "pytest", "-Werror"],
+        [sys.executable, "-m", "pytest", "-Werror", "-Wignore:datetime.datetime.utcnow"],
         cwd=tmp_path,
         env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         capture_output=True,
