@@ -92,9 +92,14 @@ def examine(
             pymongo.timeout(_TIMEOUT_SECONDS),
         ):
             hello = client.admin.command("hello")
-            build_info = client.server_info()
-            server_version = build_info["version"]
             database = client.get_default_database("test", read_preference=ReadPreference.PRIMARY)
+            try:
+                build_info = client.server_info()
+            except OperationFailure as exc:
+                if exc.code == Code.UNAUTHORIZED:  # newer servers demand a login even for this
+                    yield _check_privileges(database)
+                raise
+            server_version = build_info["version"]
             yield _check_topology(client, hello, server_version)
             yield _check_retryable_writes(client)
             yield _check_timeouts(client)
