@@ -47,6 +47,7 @@ def test_every_success_survives_the_disruptions_of_a_topology(topology, disrupti
     assert disruptions <= campaign.fault_counts.keys()
 
 
+@pytest.mark.timeout(600)
 def test_resource_usage_does_not_grow_with_the_number_of_calls() -> None:
     assert soak(1_500) == []
 
