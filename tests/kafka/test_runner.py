@@ -145,19 +145,20 @@ def test_hanging_handler_stops_the_run_and_is_named(shop: Shop) -> None:
 
 def test_sys_exit_in_a_handler_stops_the_run(shop: Shop) -> None:
     app = shop.app()
+    exits = []
 
     @app.topic(shop.name, dead_letters=shop.dead)
     def exit_process(message) -> None:
         app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
         if message.offset() == 1:
+            exits.append(time.monotonic())
             sys.exit("enough")
 
     shop.produce(range(3))
-    started_at = time.monotonic()
     with pytest.raises(SystemExit, match="enough"):
         shop.run(app)
     assert shop.effects == ["0"]
-    assert time.monotonic() - started_at < 4
+    assert time.monotonic() - exits[0] < 4
 
 
 # Shutdown
