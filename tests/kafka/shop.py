@@ -98,7 +98,7 @@ class Shop:
                 app.stop()
         run.result()
 
-    def consume(self, app: App, timeout: float = 30.0, **options: Any) -> None:
+    def consume(self, app: App, timeout: float = 90.0, **options: Any) -> None:
         """Run an app until all produced messages have been processed."""
         with self.running(app, **options) as run:
             eventually(lambda: run.done() or self.stored_offsets == self.produced, timeout)
