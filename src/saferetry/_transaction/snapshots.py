@@ -12,7 +12,7 @@ from typing import Any
 from uuid import UUID
 
 import bson
-from bson import Binary, Decimal128, Int64, ObjectId
+from bson import Binary, Decimal128, Int64, ObjectId, Timestamp
 from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.errors import InvalidBSON
 from bson.raw_bson import RawBSONDocument
@@ -24,7 +24,7 @@ _SET_ANEW_ON_EACH_SEND = frozenset(
     {"getMore", "lsid", "maxTimeMS", "readConcern", "startTransaction", "txnNumber"}
     | {"$clusterTime", "$db"}
 )
-_IMMUTABLE = SCALAR_TYPES | {Binary, Decimal128, Int64, ObjectId, UUID, datetime}
+_IMMUTABLE = SCALAR_TYPES | {Binary, Decimal128, Int64, ObjectId, Timestamp, UUID, datetime}
 _LOSSLESS = CodecOptions(RawBSONDocument, datetime_conversion=DatetimeConversion.DATETIME_MS)
 _UPDATE_FIELDS = ("u", "updateMods", "update")  # in `update`, `bulkWrite` and `findAndModify`
 
@@ -52,6 +52,8 @@ def snapshot(value: Any, codec: CodecOptions[Any]) -> Any:
 def _copy(value: Any, codec: CodecOptions[Any]) -> Any:
     if type(value) in _IMMUTABLE:
         return value
+    if isinstance(value, (list, tuple)):
+        return [_copy(part, codec) for part in value]
     if type(value) is dict or (
         isinstance(value, Mapping) and not isinstance(value, RawBSONDocument)
     ):
@@ -59,8 +61,6 @@ def _copy(value: Any, codec: CodecOptions[Any]) -> Any:
             name: part if type(part) in _IMMUTABLE else _copy(part, codec)
             for name, part in value.items()
         }
-    if isinstance(value, list | tuple):
-        return [_copy(part, codec) for part in value]
     return RawBSONDocument(bson.encode({"value": value}, codec_options=codec), _LOSSLESS)["value"]
 
 
