@@ -43,6 +43,7 @@ REFUSED_BY_SAFERETRY: dict[str, Callable[[Service], Awaitable[object]]] = {
 
 REFUSED_BY_SERVER: dict[str, Callable[[Service], Awaitable[object]]] = {
     "names": lambda service: done(service.db.list_collection_names()),
+    "db.aggregate": lambda service: done(service.db.aggregate([{"$listLocalSessions": {}}])),
     "drop": lambda service: done(service.db.full.drop()),
     "capped": lambda service: done(service.db.capped.insert_one({})),
 }

@@ -118,10 +118,16 @@ def _get_option(
 ) -> object:
     (session,) = args
     if (transaction := current_transaction.get()) is not None:
-        is_client = isinstance(target, MongoClient | AsyncMongoClient)
-        client = target if is_client else getattr(target, "database", target).client
+        client = _client_of(target)
         session = transaction.session_for(client) or session or client._get_bound_session()
     return original(session)
+
+
+def _client_of(target: Any) -> Any:
+    """Go by type, because a client, a database and a collection answer to any attribute."""
+    if isinstance(target, Collection | AsyncCollection):
+        return target.database.client
+    return target if isinstance(target, MongoClient | AsyncMongoClient) else target.client
 
 
 def _estimated_count(
