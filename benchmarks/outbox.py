@@ -219,7 +219,7 @@ def report_handlers(broker: Broker, uri: str, rounds: int) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.outbox", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3, help="measurements per handler variant")
+    parser.add_argument("--rounds", type=int, default=5, help="measurements per handler variant")
     parser.add_argument("--backlogs", type=int, nargs="*", default=[50_000, 500_000])
     options = parser.parse_args()
     logging.disable()
@@ -227,8 +227,9 @@ def main() -> None:
         deciles = statistics.quantiles(latencies(broker, server.uri), n=10)
         print(f"latency: median {deciles[4]:.0f} ms, 90th percentile {deciles[8]:.0f} ms\n")
         publishing = report_handlers(broker, server.uri, options.rounds)
-        ratio = paired_publishing_ratio(broker, server.uri)
-        print(f"{'no relay, alternating batches':42}{ratio:8.2f}")
+        ratios = [paired_publishing_ratio(broker, server.uri) for _ in range(options.rounds)]
+        spread = f"({min(ratios):.2f} to {max(ratios):.2f})"
+        print(f"{'no relay, alternating batches':42}{statistics.median(ratios):8.2f} {spread}")
         print(f"\n{'backlog':30}{'messages/s':>12}{'to publish':>12}{'peak MB':>10}")
         for backlog in options.backlogs:
             rate, memory = drain_in_new_process(broker, server.uri, backlog)
