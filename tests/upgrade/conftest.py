@@ -4,6 +4,7 @@ import pytest
 
 from saferetry._compat import interception
 from saferetry._driver.binding import install_binding
+from saferetry._retry.loop import RetryLoop
 from saferetry._transaction.transaction import ServerTransaction
 from tests.kafka.conftest import kafka, open_shop, shop
 from tests.support.driving import api, short_heartbeats
@@ -28,5 +29,6 @@ def temporary_interception(monkeypatch):
     for cursor in interception.GRIDFS_CURSORS:
         monkeypatch.setattr(cursor, "session", cursor.session)
     monkeypatch.setattr(ServerTransaction, "session_for", ServerTransaction.session_for)
+    monkeypatch.setattr("saferetry.client.RetryLoop", RetryLoop)
     interception.install.cache_clear()
     interception.install()

@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
-from pymongo.errors import ConnectionFailure, PyMongoError
+from pymongo.errors import BulkWriteError, ConnectionFailure, PyMongoError
 
 import saferetry
 import saferetry.kafka
@@ -171,3 +171,36 @@ async def test_a_plain_client_may_read_but_not_write_beside_a_transaction(servic
     with pytest.raises(errors.ConfigurationError, match="another client"):
         await done(pay("b"))
     assert service.stored() == ["a"]
+
+
+async def test_metadata_is_read_beside_a_transaction(service):
+    service.plain_db.create_collection("c")
+
+    @handler(service)
+    async def pay(order):
+        await service.insert(order)
+        assert "c" in await done(service.db.list_collection_names())
+        assert await done(service.db.c.options()) == {}
+        assert service.db.name in await done(service.client.list_database_names())
+        assert "version" in await done(service.client.server_info())
+
+    await done(pay("a"))
+    assert service.stored() == ["a"]
+
+
+@pytest.mark.parametrize(("ordered", "inserted"), [(True, 2), (False, 4)])
+async def test_a_redelivery_with_derived_ids_reports_the_same_error(service, ordered, inserted):
+    service.plain_db.c.create_index("n", unique=True)
+    service.plain_db.c.insert_one({"n": 2})
+
+    @handler(service, guarantee="process", derive_ids=True)
+    async def pay(order):
+        await done(service.db.c.insert_many([{"n": n} for n in range(5)], ordered=ordered))
+
+    for _ in range(2):
+        with pytest.raises(BulkWriteError) as caught:
+            await done(pay("a"))
+        details = caught.value.details
+        assert [error["index"] for error in details["writeErrors"]] == [2]
+        assert (details["nInserted"], details["nMatched"]) == (inserted, 0)
+    assert len(service.stored()) == inserted + 1

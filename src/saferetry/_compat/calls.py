@@ -39,8 +39,15 @@ DEFINITIONS = (
 AGGREGATIONS = ("aggregate", "aggregate_raw_batches")
 COMMANDS = ("command", "cursor_command")
 READS = ("count_documents", "distinct", "find", "find_one", "find_raw_batches")
+METADATA = (
+    "list_collection_names",
+    "list_collections",
+    "list_database_names",
+    "list_databases",
+    "server_info",
+)
 WRITES = SINGLE_WRITES + BULK_WRITES + MULTI_WRITES + DEFINITIONS
-METHODS = WRITES + AGGREGATIONS + COMMANDS + READS
+METHODS = WRITES + AGGREGATIONS + COMMANDS + READS + METADATA
 
 _FIRST_PARAMETERS = ("command", "document", "documents", "models", "pipeline", "requests")
 _HARMLESS_COMMANDS = (

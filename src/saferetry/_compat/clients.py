@@ -22,6 +22,7 @@ from saferetry.settings import Settings
 
 def wrap(client: Any, settings: Settings | None = None) -> Any:
     """Turn a PyMongo client into saferetry's, in place. A mongomock client gets a proxy."""
+    require(isinstance(settings, Settings | None), "wrap: settings must be a saferetry.Settings")
     if is_ours(client):
         require(
             settings in (None, state_of(client).settings),

@@ -11,12 +11,13 @@ import threading
 from collections import Counter
 from collections.abc import Iterable, Mapping, MutableMapping
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import bson
 from bson import CodecOptions, ObjectId
 from bson.raw_bson import RawBSONDocument
-from pymongo import ReadPreference, UpdateOne
+from pymongo import InsertOne, ReadPreference, UpdateOne
+from pymongo.errors import BulkWriteError
 from pymongo.read_concern import ReadConcern
 from pymongo.results import InsertManyResult, InsertOneResult
 
@@ -53,23 +54,13 @@ class DerivedIds:
         stored = yield from self._find_stored(call, documents)
         if not stored:
             return (yield partial(call.send_with, documents))
-        upserts = [UpdateOne(*_upsert_of(documents[index]), upsert=True) for index in stored]
-        yield partial(call.owner.bulk_write, upserts)
-        if missing := [each for index, each in enumerate(documents) if index not in stored]:
-            yield partial(call.send_with, missing)
+        yield from _write_around(call, list(map(InsertOne, documents)), stored)
         return InsertManyResult([each.get("_id") for each in documents], acknowledged=True)
 
     def _bulk_write(self, call: Call, requests: list[Any]) -> Steps[Any]:
         documents = [inserted_document(request) for request in requests]
         stored = yield from self._find_stored(call, documents)
-        for index in stored:
-            requests[index] = UpdateOne(*_upsert_of(documents[index]), upsert=True)
-        result = yield partial(call.send_with, requests)
-        if result.acknowledged:
-            matched = len(stored - set(result.upserted_ids))
-            result.bulk_api_result["nInserted"] += matched
-            result.bulk_api_result["nMatched"] -= matched
-        return result
+        return (yield from _write_around(call, requests, stored))
 
     def _find_stored(self, call: Call, documents: list[Any]) -> Steps[set[int]]:
         """Add the missing `_id`s, and return the indexes of those that are stored already."""
@@ -105,6 +96,31 @@ class DerivedIds:
         if isinstance(value, Mapping) and not isinstance(value, RawBSONDocument):
             return {name: self._mask_times(item) for name, item in value.items()}
         return list(map(self._mask_times, value)) if isinstance(value, list | tuple) else value
+
+
+def _write_around(call: Call, requests: list[Any], stored: set[int]) -> Steps[Any]:
+    """Make a bulk write in which the stored inserts keep their indexes, and count as inserted."""
+    for index in stored:
+        requests[index] = UpdateOne(*_upsert_of(inserted_document(requests[index])), upsert=True)
+    send = call.function if call.method == "bulk_write" else call.owner.bulk_write
+    try:
+        result = yield partial(send, requests, *call.args[1:], **call.kwargs)
+    except BulkWriteError as exc:
+        failed = {error["index"] for error in exc.details["writeErrors"]}
+        is_ordered = call.args[1] if len(call.args) > 1 else call.kwargs.get("ordered", True)
+        if failed and is_ordered:
+            failed = set(range(min(failed), len(requests)))
+        _count_as_inserted(cast("dict[str, Any]", exc.details), stored - failed)
+        raise
+    if result.acknowledged:
+        _count_as_inserted(result.bulk_api_result, stored)
+    return result
+
+
+def _count_as_inserted(result: dict[str, Any], indexes: set[int]) -> None:
+    matched = len(indexes - {each["index"] for each in result["upserted"]})
+    result["nInserted"] += matched
+    result["nMatched"] -= matched
 
 
 def _upsert_of(document: Document) -> tuple[Document, Document]:

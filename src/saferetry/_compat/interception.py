@@ -21,7 +21,7 @@ from pymongo.synchronous.database import Database
 from pymongo.synchronous.mongo_client import MongoClient
 from wrapt import wrap_function_wrapper
 
-from saferetry._compat.calls import COMMANDS, DEFINITIONS, METHODS, Call
+from saferetry._compat.calls import COMMANDS, DEFINITIONS, METADATA, METHODS, Call
 from saferetry._compat.clients import is_ours, overshoot_of
 from saferetry._compat.errors import UnprotectedWriteError, require
 from saferetry._compat.records import (
@@ -32,13 +32,21 @@ from saferetry._compat.records import (
     open_records,
     record_in_context,
 )
+from saferetry._compat.retries import RecordRetryLoop
 from saferetry._compat.settings import log_once, settings_of
 from saferetry._compat.writes import track
 from saferetry._deadline import Deadline, time_left
-from saferetry._driver.binding import current_transaction, install_binding, transaction_of
+from saferetry._driver.binding import (
+    current_transaction,
+    install_binding,
+    run_outside_transaction,
+    transaction_of,
+)
+from saferetry._driver.operation import Operation
 from saferetry._driver.topology import is_standalone
 from saferetry._driver.types import AnyClient, AnySession
-from saferetry._retry.client_state import state_of
+from saferetry._retry.client_state import ClientState, state_of
+from saferetry._retry.loop import RetryLoop
 from saferetry._steps import Steps, run, run_async
 from saferetry._transaction.transaction import ServerTransaction
 
@@ -61,6 +69,21 @@ def install() -> None:
     for cursor in GRIDFS_CURSORS:
         cursor.session = property(partial(_applications_session, cursor.session.fget))
     wrap_function_wrapper(ServerTransaction, "session_for", _session_for)
+    wrap_function_wrapper("saferetry.client", "RetryLoop", _new_retry_loop)
+
+
+def _new_retry_loop(
+    original: Callable[..., RetryLoop],
+    _instance: None,
+    args: tuple[Operation, AnySession, ClientState],
+    _kwargs: object,
+) -> RetryLoop:
+    """Apply the record's rules to the application's own calls."""
+    record = current_record()
+    call = _current_call.get()
+    if record is None or call is None or record.transaction_choice() is not None:
+        return original(*args)
+    return RecordRetryLoop(*args, record)
 
 
 def _session_for(
@@ -127,6 +150,8 @@ def observe(call: Call) -> Steps[Any]:
 
 
 def _call_in_record(call: Call, record: Record) -> Steps[Any]:
+    if call.method in METADATA:  # MongoDB forbids these in a transaction
+        return (yield partial(run_outside_transaction, track(call, record), call.client))
     if is_ours(call.client):
         check_client(call.client, record)
     if current_transaction.get() is not None or not is_ours(call.client):

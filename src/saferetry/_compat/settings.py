@@ -17,7 +17,6 @@ from saferetry.settings import FORMERLY_OPTIONAL, Settings, Variables, parse, re
 
 _DAY_MS = 86_400_000
 _WITHOUT_EFFECT = (
-    "cancel",
     "cursor_max_time_ms",
     "longest_execution_ms",
     "max_time_ms",

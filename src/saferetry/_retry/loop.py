@@ -276,7 +276,8 @@ class RetryLoop(CommandObserver):
         if should_retry and self._remaining > 0:
             self._emit("resent", exc)
             mark_dirty(self._session)  # in case the backoff is interrupted
-            yield bounded_sleep(backoff(self._failures, _INITIAL_BACKOFF, _MAX_BACKOFF))
+            wait = backoff(self._failures, _INITIAL_BACKOFF, _MAX_BACKOFF)
+            yield bounded_sleep(min(wait, max(self._remaining, 0)))
             if (yield from self._wait_for_server(exc)):
                 if isinstance(exc, NetworkTimeout) and not self._operation.is_read:
                     yield from self._prepare_for_slow_write(was_stopped=was_stopped)

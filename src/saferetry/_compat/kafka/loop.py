@@ -19,9 +19,10 @@ from saferetry._compat.execution import finished
 from saferetry._compat.handler import is_transactional
 from saferetry._compat.kafka.consumers import Consumer
 from saferetry._compat.kafka.messages import Message, Partition
-from saferetry._compat.kafka.workers import Pending, Worker
+from saferetry._compat.kafka.workers import Pending, TaskWorker, Worker
 from saferetry._compat.keys import RecordKey
 from saferetry._compat.records import Record
+from saferetry._compat.retries import cancel_lost_writes
 from saferetry._compat.settings import LegacySettings
 from saferetry._error_codes import UNKNOWN_COMMIT_LABEL, has_label, is_transient
 from saferetry._idempotency.handler import Exceptions
@@ -197,6 +198,7 @@ class Loop:
         for partition in partitions:
             self._offsets.pop(partition, None)
         yield partial(self._resume, partitions)  # a pause would outlast the reassignment
+        yield from cancel_lost_writes(can_await=isinstance(self._worker, TaskWorker))
 
 
 def error_of(handle: Callable[[], object], record: Record) -> Steps[BaseException | None]:

@@ -7,6 +7,8 @@ from typing import Any
 
 from saferetry._compat.kafka.messages import Partition
 from saferetry._compat.records import partition_losses
+from saferetry._compat.retries import cancel_lost_writes
+from saferetry._steps import run, run_async
 
 
 def as_pairs(partitions: Iterable[Any]) -> list[Partition]:
@@ -15,10 +17,16 @@ def as_pairs(partitions: Iterable[Any]) -> list[Partition]:
 
 
 def partitions_lost(partitions: Iterable[Any], group: str = "") -> None:
-    """Make the further writes and the commits of these partitions' running records fail."""
-    partition_losses.update((topic, number, group) for topic, number in as_pairs(partitions))
+    """Make these partitions' running records fail, and cancel their writes on sync clients."""
+    _count_loss(partitions, group)
+    run(cancel_lost_writes(can_await=False))
 
 
 async def apartitions_lost(partitions: Iterable[Any], group: str = "") -> None:
-    """Do the same as `partitions_lost`."""
-    partitions_lost(partitions, group)
+    """Do the same as `partitions_lost`, for async clients too."""
+    _count_loss(partitions, group)
+    await run_async(cancel_lost_writes(can_await=True))
+
+
+def _count_loss(partitions: Iterable[Any], group: str) -> None:
+    partition_losses.update((topic, number, group) for topic, number in as_pairs(partitions))
