@@ -7,7 +7,7 @@ from pymongo import MongoClient
 from saferetry._retry.reaper import reap_abandoned
 from saferetry._retry.transaction_tag import TransactionTag
 from saferetry._steps import run
-from tests.support import eventually
+from tests.support import eventually, random_name
 from tests.support.service import sync_only
 
 
@@ -34,3 +34,23 @@ async def test_only_an_open_transaction_is_killed_and_only_once(
 
     eventually(reap)
     assert reap() == [[abandoned.session_id]]
+
+
+@sync_only
+async def test_reaping_just_after_a_commit_spares_plain_writes(service, monkeypatch):
+    monkeypatch.setattr("saferetry._retry.reaper._REAP_INTERVAL", 0)
+
+    @service.once()
+    async def handle(key):
+        await service.insert(key)
+
+    def reap_a_committed_call():
+        handle(random_name("key"))
+        for server in service.client._topology._servers.values():
+            server.pool.reset_without_pause()  # as after another operation's network error
+        run(reap_abandoned(service.client, 0))
+        return service.log.commands("killSessions")
+
+    killed = eventually(reap_a_committed_call, 60)[-1]["killSessions"]
+    await service.insert("plain")
+    assert service.log.commands("insert")[-1]["lsid"] not in killed

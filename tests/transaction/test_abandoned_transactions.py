@@ -85,7 +85,7 @@ SLOW_FILTER = {"$where": "sleep(600) || true"}
 
 
 @pytest.mark.parametrize("is_idle", [True, False], ids=["idle", "its connection was closed"])
-async def test_late_reaping_spares_the_next_write(service, admin, monkeypatch, is_idle):
+async def test_late_reaping_spares_the_next_handler(service, monkeypatch, is_idle):
     monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE", 0.2 if is_idle else 3.0)
 
     @service.once()
@@ -97,8 +97,34 @@ async def test_late_reaping_spares_the_next_write(service, admin, monkeypatch, i
         # The longer sleep gives the driver time to check the server.
         await done(service.sleep(0.15 if is_idle else 1.0))
 
+    await done(handle("a"))
+    await done(handle("b"))
+    first, *_, last = service.log.commands("insert")
+    assert first["lsid"] != last["lsid"]
+
+
+async def test_late_reaping_spares_the_next_write(service, admin):
+    @service.once()
+    async def handle(key: str) -> None:
+        await service.insert(key)
+
     await done(handle("k"))
     session = service.log.commands("insert")[0]["lsid"]
     threading.Timer(0.3, admin.admin.command, ("killSessions", [session])).start()
     await done(service.db.c.update_one(SLOW_FILTER, {"$inc": {"n": 1}}))
     assert service.stored("n") == [1]
+
+
+async def test_handlers_reuse_their_session_until_the_client_is_closed(service, monkeypatch):
+    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE", 60.0)
+
+    @service.once()
+    async def handle(key: str) -> None:
+        await service.insert(key)
+
+    await done(handle("a"))
+    await done(handle("b"))
+    await done(service.client.close())
+    first, second = service.log.commands("commitTransaction")
+    assert first["lsid"] == second["lsid"]
+    assert first["lsid"] in service.log.commands("endSessions")[0]["endSessions"]

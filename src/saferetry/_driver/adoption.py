@@ -6,6 +6,7 @@ from typing import Any
 
 from pymongo import InsertOne
 
+from saferetry._driver.session_pool import split_session_pool
 from saferetry._driver.waits import bound_waits
 
 
@@ -14,6 +15,7 @@ def adopt(client: Any, subclass: type) -> None:
     client.__class__ = subclass
     if vars(client).get("_topology") is not None:  # an SRV client creates it when it connects
         bound_waits(client)
+        split_session_pool(client)
 
 
 def is_closed(client: Any) -> bool:

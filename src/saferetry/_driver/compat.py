@@ -24,7 +24,7 @@ _BACKEND_NAMES = {
         "run _get_server _client _session _bulk _func _is_read _retryable _retrying "
         "_attempt_number _last_error"
     ),
-    "mongo_client:_EmptyServerSession": "dirty mark_dirty",
+    "mongo_client:_EmptyServerSession": "dirty mark_dirty started_retryable_write",
     "client_session:{}ClientSession": (
         "_apply_to _materialize _process_response _start_retryable_write _unpin "
         "_implicit _server_session _transaction _check_ended _pinned_address"
@@ -32,7 +32,10 @@ _BACKEND_NAMES = {
     "client_session": "_SESSION",
     "client_session:_Transaction": "set_starting reset conn_mgr opts",
     "cursor:{}Cursor": "_session",
-    "topology:Topology": "get_server_selection_timeout _create_pool_for_monitor _servers",
+    "topology:Topology": (
+        "get_server_selection_timeout _create_pool_for_monitor _servers "
+        "_session_pool get_server_session return_server_session pop_all"
+    ),
     "server:Server": "request_check",
     "cursor_base:_ConnectionManager": "conn",
     "aggregation:_AggregationCommand": "_target",

@@ -12,6 +12,7 @@ from saferetry._driver.explicit_session import new_explicit_session
 from saferetry._driver.operation import Operation
 from saferetry._driver.selection import is_reportable_wait, select_in_slices
 from saferetry._driver.session import new_session
+from saferetry._driver.session_pool import split_session_pool
 from saferetry._driver.types import AnyClient, AnySession, Document
 from saferetry._driver.waits import bound_waits
 
@@ -30,6 +31,7 @@ class ClientHooks:
     def _init_background(self, *args: Any, **kwargs: Any) -> None:
         super()._init_background(*args, **kwargs)  # type: ignore[misc]  # mixin
         bound_waits(self)
+        split_session_pool(self)
 
     def _start_session(self: Any, implicit: bool, **options: Any) -> Any:  # noqa: FBT001
         if implicit:

@@ -13,7 +13,10 @@ from pymongo.synchronous import mongo_client as sync_client
 
 from saferetry._driver.backend import is_async
 from saferetry._driver.connection import Connection
+from saferetry._driver.session_pool import take_handler_session
 from saferetry._driver.types import AnyClient, AnySession, Command, Document
+
+_PLACEHOLDERS = tuple(vars(module)["_EmptyServerSession"] for module in (sync_client, async_client))
 
 
 class CommandObserver(Protocol):
@@ -40,6 +43,8 @@ def _observable(base: Any) -> Any:
 
     class Session(base):  # type: ignore[misc]  # the base class varies
         observer: CommandObserver | None = None
+        is_for_handler = False
+        _server_session: Any
 
         def _apply_to(
             self,
@@ -60,6 +65,10 @@ def _observable(base: Any) -> Any:
             # At first use the driver swaps its placeholder for a pooled server session, which
             # drops the dirty flag.
             before = self._server_session
+            if self.is_for_handler and isinstance(before, _PLACEHOLDERS):
+                self._server_session = take_handler_session(
+                    self._client, before, logical_session_timeout_minutes
+                )
             super()._materialize(logical_session_timeout_minutes)
             if before is not self._server_session and before.dirty:
                 self._server_session.mark_dirty()
@@ -79,7 +88,9 @@ AsyncSession = _observable(async_session.AsyncClientSession)
 def new_session(client: AnyClient, options: Document, *, implicit: bool) -> AnySession:
     """Create an observable session for one operation, or for a handler's transaction."""
     session_class = AsyncSession if is_async(client) else SyncSession
-    return construct(session_class, client, options, implicit=implicit)
+    session = construct(session_class, client, options, implicit=implicit)
+    session.is_for_handler = not implicit  # type: ignore[union-attr]  # see `_observable`
+    return session
 
 
 def construct(
