@@ -6,7 +6,7 @@
 #   make test-kafka    the Kafka tests on Apache Kafka; needs Java 17 and Maven
 #   make test-upgrade  releases 0.1 and 0.2 beside this one, on Apache Kafka; needs the git history
 #   make chaos         consumers under faults on three Kafka brokers: MESSAGES=20000 MODES=batch PROTOCOLS=consumer
-#   make chaos-outbox  topic to MongoDB to topic under faults: MESSAGES=20000 MODES=batch TOPOLOGY=sharded
+#   make chaos-outbox  topic to MongoDB to topic under faults: MESSAGES=20000 MODES=batch TOPOLOGY=sharded BROKERS=3
 #   make matrix        the tests on MongoDB 6.0, 7.0, 8.0 and 8.3: VERSIONS="7.0 8.3"
 #   make campaign      random handlers under random faults: SEED=7 RECORDS=4000 NODES=3 MONGODB=8.3 PYMONGO=4.17.0
 #                      on a sharded cluster: TOPOLOGY=sharded; until so many faults were seen: FAULTS=10000
@@ -85,7 +85,7 @@ chaos: kafka mongod
 
 chaos-outbox: kafka mongod
 	$(BIN)/python -m tests.chaos.outbox --messages $(or $(MESSAGES),20000) --topology $(TOPOLOGY) \
-		$(if $(MODES),--modes $(MODES))
+		--brokers $(or $(BROKERS),1) $(if $(MODES),--modes $(MODES))
 
 matrix:
 	@failed=; for version in $(VERSIONS); do \

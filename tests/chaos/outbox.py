@@ -60,15 +60,22 @@ def _on_sharded_cluster(mode: str, kafka: dict[str, Any], folder: Path) -> _Depl
 _TOPOLOGIES = {"replica-set": _on_replica_set, "sharded": _on_sharded_cluster}
 
 
+def _broker_faults(cluster: KraftCluster) -> list[Fault]:
+    if len(cluster.nodes) == 1:
+        return [partial(outbox_faults.crash_only_broker, cluster.nodes[0])]
+    # Restarting every broker also moves the coordinators of the transactions and the receipts.
+    return [*faults.rolling_restart(cluster), partial(faults.kill_broker, cluster)]
+
+
 def run_outbox(
-    mode: str, topology: str, messages: int, process_faults: Sequence[Fault]
+    mode: str, topology: str, messages: int, process_faults: Sequence[Fault], brokers: int = 1
 ) -> tuple[Report, Damage]:
     """Pass at least `messages` messages through these faults and those of the servers.
 
     Returns:
         The report, and the damage that a `read_uncommitted` consumer would have seen.
     """
-    cluster = KraftCluster(1)
+    cluster = KraftCluster(brokers)
     settings = {
         "bootstrap.servers": cluster.address,
         "group.protocol": "consumer",
@@ -80,9 +87,8 @@ def run_outbox(
         _TOPOLOGIES[topology](mode, settings, Path(folder)) as (workload, mongodb_faults),
         workload.watching_output(kafka),
     ):
-        crash_broker = partial(outbox_faults.crash_only_broker, cluster.nodes[0])
         harness = Harness(kafka, workload, Path(folder))
-        report = harness.run(messages, [*process_faults, crash_broker, *mongodb_faults])
+        report = harness.run(messages, [*process_faults, *_broker_faults(cluster), *mongodb_faults])
         return report, workload.verify(harness.traffic.produced, "read_uncommitted")
 
 
@@ -91,12 +97,15 @@ def main() -> int:
     parser.add_argument("--messages", type=int, default=20_000, help="at least so many in each run")
     parser.add_argument("--modes", nargs="+", choices=_MODES, default=_MODES)
     parser.add_argument("--topology", choices=_TOPOLOGIES, default="replica-set")
+    parser.add_argument("--brokers", type=int, choices=(1, 3), default=1)
     args = parser.parse_args()
     passed = True
     for mode in args.modes:
         is_control = mode == CONTROL
         process_faults = _CONSUMER_FAULTS if is_control else (*_CONSUMER_FAULTS, *_RELAY_FAULTS)
-        report, uncommitted = run_outbox(mode, args.topology, args.messages, process_faults)
+        report, uncommitted = run_outbox(
+            mode, args.topology, args.messages, process_faults, args.brokers
+        )
         print(f"{mode}, {args.topology}, {report}\n  read_uncommitted: {uncommitted}", flush=True)
         passed = passed and (bool(report.damage) if is_control else report.passed)
     return 0 if passed else 1
