@@ -81,9 +81,15 @@ def _new_retry_loop(
     """Apply the record's rules to the application's own calls."""
     record = current_record()
     call = _current_call.get()
-    if record is None or call is None or record.transaction_choice() is not None:
+    if record is None:
         return original(*args)
-    return RecordRetryLoop(*args, record)
+    choice = record.transaction_choice()
+    if choice is None and call is not None:
+        return RecordRetryLoop(*args, record)
+    operation = args[0]
+    if choice is not None and choice.client is None and not operation.is_read:
+        check_client(operation.client, record)  # its method was bound before `install`
+    return original(*args)
 
 
 def _session_for(

@@ -22,6 +22,7 @@ from pymongo.errors import DuplicateKeyError, OperationFailure
 from saferetry._compat.errors import UsageError, require
 from saferetry._compat.interception import marker_namespaces
 from saferetry._compat.keys import RecordKey
+from saferetry._compat.records import ClientChoice
 from saferetry._compat.settings import log_once, settings_of
 from saferetry._driver.topology import is_standalone
 from saferetry._driver.types import AnyClient, AnySession, Document, in_session
@@ -43,11 +44,29 @@ class Returned:
     value: Any
 
 
-class MarkerIdentity(CallIdentity):
-    """Names a call as 0.1 did."""
+class MarkerOfGuessedClient(BaseException):
+    """Ends a lookup whose marker counts only if the handler turns out to use that client."""
 
-    def __init__(self, key: RecordKey, name: str, content: bytes, *, stores_result: bool) -> None:
+
+class MarkerIdentity(CallIdentity):
+    """Names a call as 0.1 did.
+
+    Attributes:
+        choice: the call's client. Until the handler has used it, it is only a guess, and its
+            markers are neither trusted nor written: they may be those of another tenant.
+    """
+
+    def __init__(
+        self,
+        key: RecordKey,
+        name: str,
+        content: bytes,
+        choice: ClientChoice,
+        *,
+        stores_result: bool,
+    ) -> None:
         super().__init__(app=key.group or "handler", handler=name, key=key.hashed())
+        self.choice = choice
         self.stores_result = stores_result
         self._parts = key.parts
         self._content = hashlib.blake2b(content, digest_size=32).digest() if content else None
@@ -62,6 +81,8 @@ class MarkerIdentity(CallIdentity):
         return {"at": dt.datetime.now(dt.UTC), **digest, "attempt": self.attempt_id}
 
     def check_same_work(self, record: Document, client: AnyClient) -> None:  # noqa: ARG002
+        if not self.choice.is_final:
+            raise MarkerOfGuessedClient
         if self._content is not None and record.get("digest") not in (None, self._content):
             raise KeyReusedError(
                 f"{self.handler}: this key was used before for other content, perhaps because a "
@@ -126,8 +147,11 @@ class MarkerStore(RecordStore):
             log_once(f"the index of {markers.full_name} overrides marker_ttl_s {wanted}")
 
     def save(self, identity: CallIdentity, result: Returned, session: AnySession) -> Steps[None]:
+        identity = cast("MarkerIdentity", identity)
+        if not identity.choice.is_final:
+            return
         marker = {"_id": identity.record_id, **identity.record_fields}
-        if cast("MarkerIdentity", identity).stores_result:
+        if identity.stores_result:
             marker["result"] = result.value
             try:
                 bson.encode(marker)

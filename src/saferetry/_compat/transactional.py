@@ -16,7 +16,7 @@ from saferetry._compat.errors import TakenOverError, UsageError, require
 from saferetry._compat.execution import HandlerCall, Options
 from saferetry._compat.interception import check_client
 from saferetry._compat.keys import RecordKey
-from saferetry._compat.markers import MarkerIdentity, MarkerStore, Returned
+from saferetry._compat.markers import MarkerIdentity, MarkerOfGuessedClient, MarkerStore, Returned
 from saferetry._compat.records import ClientChoice, ClientFound
 from saferetry._compat.settings import log_once, settings_of
 from saferetry._deadline import Deadline, time_left
@@ -117,9 +117,16 @@ class TransactionalCall(HandlerCall):
         require(isinstance(self._content, bytes), "handler: digest= must return bytes")
         self._budget = self._budget.at_most(_LONGEST_BUDGET)
         self._enclosing_choice = None if self._outer is None else self._outer.transaction_choice()
+        require(
+            self._enclosing_choice is None
+            or self._enclosing_choice.is_final
+            or options.client is not None,
+            f"handler: {options.name} joins the transaction of another handler, whose client is "
+            "not known yet: pass client= to one of them",
+        )
         self._choice = self._enclosing_choice or self._choose_client()
         identity = MarkerIdentity(
-            key, options.name, self._content, stores_result=options.store_result
+            key, options.name, self._content, self._choice, stores_result=options.store_result
         )
         bound = _HANDLER.bind(None, (function.args, function.keywords), {})
         instance = getattr(function.func, "__self__", None)
@@ -146,6 +153,9 @@ class TransactionalCall(HandlerCall):
                 raise
         if self._choice.found is not None:  # whatever the handler has made of the interruption
             raise ClientFound
+        transaction = current_transaction.get()
+        if isinstance(transaction, Transaction) and (transaction.sent_write or transaction.staged):
+            self._choice.is_final = True  # whatever is committed needs its marker
         return self._invocation.returned
 
     def _retry(self) -> Steps[Any]:
@@ -166,18 +176,21 @@ class TransactionalCall(HandlerCall):
     def _attempt(self) -> Steps[Any]:
         if self._outer is not None and self._options.client is not None:
             check_client(self._options.client, self._outer)
-        try:
-            return (yield from self._run_with(self._choice.client)).value
-        except ClientFound:
-            if self._enclosing_choice is not None:
-                raise
-        log_once(
-            f"{self._options.name} has no client=, so its code before the first MongoDB operation "
-            "runs twice: pass client="
-        )
-        self._executions -= 1
-        self._choice = ClientChoice(self._choice.found, is_final=True)
-        return (yield from self._run_with(self._choice.client)).value
+        while True:  # each round knows more about the client, so there are at most three
+            try:
+                return (yield from self._run_with(self._choice.client)).value
+            except MarkerOfGuessedClient:
+                choice = ClientChoice(None, is_final=False)
+            except ClientFound:
+                if self._enclosing_choice is not None:
+                    raise
+                log_once(
+                    f"{self._options.name} has no client=, so its code before the first MongoDB "
+                    "operation may run twice: pass client="
+                )
+                self._executions -= 1
+                choice = ClientChoice(self._choice.found, is_final=True)
+            self._choice = self._invocation.identity.choice = choice
 
     def _run_with(self, client: AnyClient | None) -> Steps[Any]:
         name = self._options.name
