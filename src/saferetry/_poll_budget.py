@@ -10,6 +10,7 @@ from typing import Any, Literal, Self
 
 from pymongo.common import SERVER_SELECTION_TIMEOUT
 
+from saferetry import _deprecated
 from saferetry._deadline import (
     DEFAULT_POLL_INTERVAL_MS,
     POLL_MARGIN,
@@ -22,7 +23,7 @@ from saferetry._retry.client_state import state_of
 from saferetry._validation import is_positive_int, require
 from saferetry.client import AsyncMongoClient, MongoClient
 from saferetry.errors import ConfigurationError
-from saferetry.settings import Settings
+from saferetry.settings import Settings, former_setting
 
 Library = Literal["confluent-kafka", "kafka-python", "aiokafka"]
 Clock = Callable[[], float]
@@ -119,12 +120,12 @@ class PollBudget:
         self._even_share = self._usable / self._max_records
         self._slowest_attempt = _slowest_attempt(client, settings)
         attempts = int(self._even_share / self._slowest_attempt)
-        self.executions = max(1, min(attempts, _MAX_EXECUTIONS))
+        limit = former_setting(settings, "max_executions", _MAX_EXECUTIONS)
+        self.executions = max(1, min(attempts, limit))
         self._clock = clock
         self._lock = threading.RLock()
         self._polled_at: float | None = None
         self._pending = 0
-        self._commits_automatically = False
 
     @classmethod
     def from_config(
@@ -151,7 +152,7 @@ class PollBudget:
         """
         settings = _settings_of(client, settings)
         options = {name.replace(".", "_"): value for name, value in config.items()}
-        commits_automatically = _check_auto_commit(options)
+        _check_auto_commit(options, settings)
         if library is None and any("." in name for name in config):
             library = "confluent-kafka"
         interval = _configured("max_poll_interval_ms", options, settings)
@@ -160,11 +161,7 @@ class PollBudget:
             or _configured("max_poll_records", options, settings)
             or _DEFAULT_RECORDS.get(library or "")
         )
-        budget = cls(
-            interval or DEFAULT_POLL_INTERVAL_MS, records, client=client, settings=settings
-        )
-        budget._commits_automatically = commits_automatically
-        return budget
+        return cls(interval or DEFAULT_POLL_INTERVAL_MS, records, client=client, settings=settings)
 
     def start(self, records: Records | None = None) -> None:
         """Begin a new interval in this thread or task. Call it whenever a poll has returned.
@@ -273,13 +270,15 @@ def _slowest_attempt(client: AnyClient | None, settings: Settings) -> float:
     return selection + 2 * (socket_timeout or _ASSUMED_SOCKET_TIMEOUT)
 
 
-def _check_auto_commit(options: Mapping[str, Any]) -> bool:
-    """Return whether the consumer commits automatically, and if so warn."""
+def _check_auto_commit(options: Mapping[str, Any], settings: Settings) -> None:
+    """Warn of a consumer that commits automatically, or refuse it under `strict` of release 0.1."""
     switches = ("enable_auto_commit", "enable_auto_offset_store")
-    if all(str(options.get(name, True)).lower() not in ("false", "0") for name in switches):
-        _log.warning(
-            "this consumer commits offsets automatically, so a message whose call fails may be "
-            "lost. Set enable.auto.commit to false, and commit after the handler has returned"
-        )
-        return True
-    return False
+    if any(str(options.get(name, True)).lower() in ("false", "0") for name in switches):
+        return
+    problem = (
+        "this consumer commits offsets automatically, so a message whose call fails may be lost. "
+        "Set enable.auto.commit to false, and commit after the handler has returned"
+    )
+    if former_setting(settings, "strict", default=False):
+        raise _deprecated.load("errors").UsageError(f"{problem} (refused by strict)")
+    _log.warning("%s", problem)

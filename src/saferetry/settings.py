@@ -5,11 +5,12 @@ from __future__ import annotations
 import logging
 import os
 from dataclasses import dataclass, field, fields
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from saferetry import _deprecated
 from saferetry.errors import ConfigurationError
 
+T = TypeVar("T", bool, int)
 Variables = tuple[tuple[str, str], ...]
 
 # Release 0.1 took None for these.
@@ -36,6 +37,14 @@ def parse(text: str, kind: type) -> object:
         return int(text)
     except ValueError:
         return text  # rejected later, together with any other invalid value
+
+
+def former_setting(settings: Settings, name: str, default: T) -> T:
+    """Return a setting of release 0.1 without loading its adapters. For saferetry's own use."""
+    if hasattr(type(settings), name):
+        return cast("T", getattr(settings, name))
+    value = parse(os.environ.get(_PREFIX + name.upper(), "").strip(), type(default))
+    return value if isinstance(value, type(default)) else default
 
 
 def _setting(name: str, default: int, *, minimum: int = 0, maximum: int = 2**31 - 1) -> Any:

@@ -3,6 +3,7 @@
 import pytest
 
 from saferetry._compat import interception
+from saferetry._deadline import take_seconds
 from saferetry._driver.binding import install_binding
 from saferetry._retry.loop import RetryLoop
 from saferetry._transaction.transaction import ServerTransaction
@@ -30,5 +31,7 @@ def temporary_interception(monkeypatch):
         monkeypatch.setattr(cursor, "session", cursor.session)
     monkeypatch.setattr(ServerTransaction, "session_for", ServerTransaction.session_for)
     monkeypatch.setattr("saferetry.client.RetryLoop", RetryLoop)
+    for module in interception.SHARING_MODULES:
+        monkeypatch.setattr(f"{module}.take_seconds", take_seconds)
     interception.install.cache_clear()
     interception.install()

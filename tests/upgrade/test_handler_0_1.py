@@ -90,6 +90,17 @@ async def test_without_a_transaction_a_handler_that_wrote_is_not_rerun(service, 
     assert len(service.stored()) == 1
 
 
+async def test_a_write_counts_although_its_collection_has_our_prefix(service):
+    @handler(service, guarantee="process", retry_on=ConnectionError)
+    async def pay(order):
+        await done(service.db.saferetry_audit.insert_one({}))
+        raise ConnectionError
+
+    with pytest.raises(errors.RetryRefusedError):
+        await done(pay("a"))
+    assert len(service.stored(collection="saferetry_audit")) == 1
+
+
 async def test_an_equal_write_after_an_unknown_outcome_is_refused(service):
     orders = impatient(service)
     service.proxy.arm(command="insert", times=2)

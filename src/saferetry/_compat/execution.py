@@ -26,7 +26,7 @@ from saferetry._compat.settings import LegacySettings, settings_of
 from saferetry._driver.binding import current_transaction
 from saferetry._driver.types import AnyClient
 from saferetry._idempotency.handler import Exceptions
-from saferetry._poll_budget import Budget, PollBudget
+from saferetry._poll_budget import Budget
 from saferetry._steps import Steps
 from saferetry._transaction.base import Transaction
 from saferetry.errors import ConfigurationError, KeyReusedError, RetryRefusedError, SafeRetryError
@@ -62,17 +62,7 @@ class Options:
     @cached_property
     def settings(self) -> LegacySettings:
         """The client's settings, or else those of the environment at the first call."""
-        settings = settings_of(self.client)
-        check_poll_budget(self.budget, settings)
-        return settings
-
-
-def check_poll_budget(budget: object, settings: LegacySettings) -> None:
-    """Refuse, under `strict`, the budget of a consumer that commits automatically."""
-    require(
-        not (settings.strict and isinstance(budget, PollBudget) and budget._commits_automatically),
-        "strict refuses a consumer that commits automatically: set enable.auto.commit to false",
-    )
+        return settings_of(self.client)
 
 
 class HandlerCall:

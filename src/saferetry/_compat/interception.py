@@ -53,6 +53,17 @@ from saferetry._transaction.transaction import ServerTransaction
 OWNERS = (Collection, AsyncCollection, Database, AsyncDatabase, MongoClient, AsyncMongoClient)
 GRIDFS_CURSORS: tuple[Any, ...] = (GridOutCursor, AsyncGridOutCursor)
 
+_OWN_COLLECTIONS = (
+    "saferetry_outbox",
+    "saferetry_progress",
+    "saferetry_records",
+    "saferetry_redriven",
+    "saferetry_relay",
+)
+
+# The modules that give a share of the poll interval to operations outside handlers.
+SHARING_MODULES = ("saferetry.client", "saferetry._retry.operation_deadline")
+
 marker_namespaces: set[str] = set()
 
 _current_call: ContextVar[Call | None] = ContextVar("saferetry_call", default=None)
@@ -70,6 +81,13 @@ def install() -> None:
         cursor.session = property(partial(_applications_session, cursor.session.fget))
     wrap_function_wrapper(ServerTransaction, "session_for", _session_for)
     wrap_function_wrapper("saferetry.client", "RetryLoop", _new_retry_loop)
+    for module in SHARING_MODULES:
+        wrap_function_wrapper(module, "take_seconds", _take_no_share)
+
+
+def _take_no_share(*_call: object) -> float:
+    """Limit an operation only by an enclosing deadline: in 0.1, records alone shared a poll."""
+    return time_left()
 
 
 def _new_retry_loop(
@@ -135,7 +153,8 @@ def _intercept(
 
 def is_bookkeeping(call: Call) -> bool:
     """Return whether a call concerns one of saferetry's own collections."""
-    is_reserved = call.namespace in marker_namespaces or ".saferetry_" in call.namespace
+    _database, _, collection = call.namespace.partition(".")
+    is_reserved = call.namespace in marker_namespaces or collection in _OWN_COLLECTIONS
     return is_reserved and is_ours(call.client)
 
 

@@ -14,7 +14,6 @@ from typing import Any
 
 from saferetry import _deprecated, _steps
 from saferetry._compat.errors import require
-from saferetry._compat.execution import check_poll_budget
 from saferetry._compat.kafka.consumers import adapt
 from saferetry._compat.kafka.loop import Loop, LoopOptions, error_of
 from saferetry._compat.kafka.workers import TaskWorker, ThreadWorker
@@ -73,7 +72,6 @@ def _loop_options(
         _deprecated.warn("run(report_seconds=...)", "App.health", has_effect=False)
     settings = settings_of(None)
     poll = budget or PollBudget(settings.max_poll_interval_ms or DEFAULT_POLL_INTERVAL_MS, 1)
-    check_poll_budget(poll, settings)
 
     def new_budget() -> Budget:
         _start_interval(poll, 1)
