@@ -215,3 +215,17 @@ async def test_a_redelivery_with_derived_ids_reports_the_same_error(service, ord
         assert [error["index"] for error in details["writeErrors"]] == [2]
         assert (details["nInserted"], details["nMatched"]) == (inserted, 0)
     assert len(service.stored()) == inserted + 1
+
+
+@pytest.mark.parametrize("name", ["host.name", "", "$price"])
+async def test_a_redelivery_with_derived_ids_accepts_any_field_name(service, name):
+    @handler(service, guarantee="process", derive_ids=True)
+    async def pay(order):
+        await done(service.db.c.insert_one({"host": "a", name: "$b"}))
+        await done(service.db.c.insert_many([{"host": "b", name: "$b"}]))
+
+    await done(pay("a"))
+    service.plain_db.c.update_many({}, {"$set": {"host": "changed"}})
+    await done(pay("a"))
+    assert service.stored("host") == ["changed"] * 2
+    assert service.stored(name) == ["$b"] * 2

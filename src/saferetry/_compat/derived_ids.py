@@ -123,6 +123,11 @@ def _count_as_inserted(result: dict[str, Any], indexes: set[int]) -> None:
     result["nMatched"] -= matched
 
 
-def _upsert_of(document: Document) -> tuple[Document, Document]:
+def _upsert_of(document: Document) -> tuple[Document, Document | list[Document]]:
     """Return an update that changes nothing, but waits until a stored document is durable."""
-    return {"_id": document["_id"]}, {"$setOnInsert": document}
+    query = {"_id": document["_id"]}
+    if all(name and "." not in name and not name.startswith("$") for name in document):
+        return query, {"$setOnInsert": document}
+    # That operator would read these names as paths. mongomock lacks the general form.
+    is_new = {"$eq": ["$$ROOT", query]}
+    return query, [{"$replaceWith": {"$cond": [is_new, {"$literal": document}, "$$ROOT"]}}]
