@@ -111,7 +111,8 @@ class Settings:
 
         @staticmethod
         def from_env(**arguments: object) -> Settings:  # noqa: D102
-            _deprecated.warn("Settings.from_env", "Settings")
+            # `Settings()` would drop SAFERETRY_GROUP and others that identify completed work.
+            _deprecated.warn("Settings.from_env", "Settings() once no `handler` is left")
             return _deprecated.load("settings").from_env(**arguments)
 
     def __post_init__(self) -> None:
