@@ -7,7 +7,7 @@ from typing import Any
 
 import bson
 from bson.binary import UuidRepresentation
-from bson.codec_options import CodecOptions
+from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.errors import BSONError
 
 from saferetry._driver.types import AnyClient
@@ -19,6 +19,11 @@ MAX_DOCUMENT_BYTES = 16 * 2**20
 
 STANDARD_CODEC: CodecOptions[dict[str, Any]] = CodecOptions(
     uuid_representation=UuidRepresentation.STANDARD
+)
+# For saferetry's own documents, which the application's type decoders must not change. Any value
+# survives a round trip through it.
+VERBATIM_CODEC: CodecOptions[dict[str, Any]] = CodecOptions(
+    datetime_conversion=DatetimeConversion.DATETIME_AUTO
 )
 UNENCODABLE = (BSONError, OverflowError, ValueError, RecursionError)
 
@@ -47,6 +52,12 @@ def round_trip(value: object, client: AnyClient) -> Any:
     codec = codec_of(client)
     encoded = bson.encode({"value": value}, codec_options=codec)
     return bson.decode(encoded, codec_options=codec)["value"]
+
+
+def apply_codec(value: object, client: AnyClient) -> Any:
+    """Return a value that was read with `VERBATIM_CODEC` as the client would have read it."""
+    encoded = bson.encode({"value": value}, codec_options=VERBATIM_CODEC)
+    return bson.decode(encoded, codec_options=codec_of(client))["value"]
 
 
 def describe_type(value: object, exc: Exception) -> str:

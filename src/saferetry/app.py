@@ -350,7 +350,8 @@ class App:
         """Consume the app's topics and deliver its outbox, until SIGTERM, SIGINT or `stop`.
 
         Outside the main thread, as in `await asyncio.to_thread(app.run, kafka)`, it installs no
-        signal handlers: call `stop` from your own.
+        signal handlers: call `stop` from your own. An async client stays in the event loop that
+        first used it, so call `await client.aconnect()` before if your loop needs it too.
 
         Args:
             kafka: "host:port", or a librdkafka configuration. The app's name is the consumer group.
@@ -400,7 +401,8 @@ class App:
         )
         require(
             asyncio._get_running_loop() is None,
-            "app.run would block this event loop: await asyncio.to_thread(app.run, kafka)",
+            "app.run would block this event loop: await asyncio.to_thread(app.run, kafka), after "
+            "await client.aconnect() if the client is async",
         )
         config = None if kafka is None else KafkaConfig(self.name, kafka)
         host = Host(self._require_store(), self._outbox, self._topics, self._functions, workers)

@@ -12,10 +12,12 @@ from bson import decode, encode
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
 
+from saferetry import App, MongoClient
 from saferetry._kafka.partition import Partition
 from saferetry.errors import SafeRetryError
 from tests.kafka.shop import Shop
 from tests.support import eventually
+from tests.support.decoders import DISTORTING_REGISTRY
 
 
 def backup(shop: Shop) -> dict[str, list[Any]]:
@@ -188,3 +190,13 @@ def test_offset_gaps_are_not_treated_as_lost_messages(shop: Shop) -> None:
     with shop.running(app):
         eventually(lambda: shop.stored_offsets.get(0, 0) >= 19)
     assert shop.effects == [str(number) for number in range(10)]
+
+
+def test_offsets_are_found_despite_the_clients_type_decoders(shop, mongod):
+    with MongoClient(mongod.uri, type_registry=DISTORTING_REGISTRY) as client:
+        app = App(shop.name, client, database=shop.db.name)
+        shop.add_insert_handler(app)
+        for values in ("ab", "cd"):
+            shop.produce(values)
+            shop.consume(app, timeout=30)
+    assert shop.effects == list("abcd")

@@ -42,6 +42,5 @@ def is_async(client: AnyClient) -> bool:
 
 
 def event_loop_of(client: AnyClient) -> asyncio.AbstractEventLoop | None:
-    """Return the running event loop that an `AsyncMongoClient` is tied to, if any."""
-    loop = client._loop
-    return loop if loop is not None and loop.is_running() else None
+    """Return the event loop that an `AsyncMongoClient` is tied to, if any."""
+    return client._loop

@@ -12,6 +12,7 @@ from saferetry._driver.backend import event_loop_of, is_async
 from saferetry._driver.types import AnyClient
 from saferetry._retry.client_state import state_of
 from saferetry._steps import Steps, run, run_async
+from saferetry._validation import require
 
 T = TypeVar("T")
 
@@ -38,6 +39,9 @@ def step_runner_for(client: AnyClient) -> StepRunner:
 
     The poll settings do not limit the steps. Another thread keeps polling, and a batch that needs
     more than one message's share would never finish.
+
+    Raises:
+        ConfigurationError: the client's event loop is not running.
     """
     run_steps = _runner_for(client)
     if state_of(client).poll_share == math.inf:
@@ -54,8 +58,14 @@ def _runner_for(client: AnyClient) -> StepRunner:
     if not is_async(client):
         return run
 
-    loop = event_loop_of(client) or start_event_loop()
-    return step_runner_in(loop)
+    loop = event_loop_of(client)
+    require(
+        loop is None or loop.is_running(),
+        "the AsyncMongoClient is tied to an event loop that is not running, such as that of a "
+        "finished asyncio.run: give the app a new client, or call this through asyncio.to_thread "
+        "in that loop",
+    )
+    return step_runner_in(loop or start_event_loop())
 
 
 def step_runner_in(loop: asyncio.AbstractEventLoop) -> StepRunner:

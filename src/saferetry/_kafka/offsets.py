@@ -29,6 +29,7 @@ from saferetry._driver.types import AnyClient, AnyCollection, AnySession, in_ses
 from saferetry._idempotency.model import AlreadyCompletedError, CompletionStore
 from saferetry._identity.call import CallIdentity
 from saferetry._kafka.epochs import EpochHistory, LogPosition
+from saferetry._serialization import VERBATIM_CODEC
 from saferetry._steps import Steps
 from saferetry.errors import SafeRetryError
 
@@ -50,6 +51,7 @@ def offsets_collection(client: AnyClient, database: str) -> AnyCollection:
     """Return the offsets collection, with majority concerns so that failovers roll nothing back."""
     return client[database].get_collection(
         COLLECTION,
+        codec_options=VERBATIM_CODEC,
         read_concern=ReadConcern("majority"),
         read_preference=ReadPreference.PRIMARY,
         write_concern=WriteConcern("majority"),

@@ -46,6 +46,7 @@ def _redriven_collection(offsets: AnyCollection) -> AnyCollection:
     """Return the collection, with the same majority concerns as the offsets."""
     return offsets.database.get_collection(
         COLLECTION,
+        codec_options=offsets.codec_options,
         read_concern=offsets.read_concern,
         read_preference=offsets.read_preference,
         write_concern=offsets.write_concern,
