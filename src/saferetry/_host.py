@@ -94,9 +94,11 @@ class Host:
 
     def _start_relay(self, config: KafkaConfig, probe: Probe) -> None:
         with extra("kafka"):
+            from saferetry._outbox.producer import check_settings  # noqa: PLC0415 - optional
             from saferetry._outbox.relay import Relay  # noqa: PLC0415 - optional dependency
 
         if not self._topics:  # Kafka was given for no other purpose
+            check_settings(config)
             _log.info("%s has no topic to consume, and relays its messages", config.app)
             self._outbox.has_messages = True
         relay = Relay(self._outbox, config, self._run_steps, self._stopping)

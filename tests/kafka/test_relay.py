@@ -6,6 +6,7 @@ from pymongo.server_api import ServerApi
 import saferetry
 from saferetry import App, events
 from saferetry._kafka.blocking import step_runner_for
+from saferetry.errors import ConfigurationError
 from tests.kafka.publisher import TIMEOUT, Publisher
 from tests.support import eventually
 from tests.support.topic_reader import read_to_end
@@ -72,6 +73,7 @@ def test_settings_meant_for_other_clients_do_not_hinder_the_relay(shop, publishe
         "delivery.timeout.ms": 300_000,
         "socket.timeout.ms": 120_000,
         "queue.buffering.max.messages": 1,
+        "linger.ms": 20_000,
         "group.instance.id": "one",
         "group.protocol": "consumer",
         "on_commit": print,
@@ -84,6 +86,23 @@ def test_settings_meant_for_other_clients_do_not_hinder_the_relay(shop, publishe
     ):
         publisher.wait_until_sent()
     assert publisher.received() == list("abc")
+
+
+def test_an_invalid_setting_is_refused_before_the_first_message(shop):
+    app = shop.app()
+    with (
+        pytest.raises(ConfigurationError, match="no.such.setting"),
+        shop.running(app, **{"no.such.setting": 1}) as run,
+    ):
+        run.result(TIMEOUT)
+
+
+def test_an_app_with_any_name_can_publish(shop, publisher):
+    app = App("bücher 100%", shop.app().client, database=shop.db.name)
+    app.once(key="value")(lambda value: app.publish(shop.name, value))("a")
+    with publisher.relay(app):
+        publisher.wait_until_sent()
+    assert publisher.received() == ["a"]
 
 
 def test_a_missing_topic_waits_while_others_continue(shop, publisher, blocked_topics):

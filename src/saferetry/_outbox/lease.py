@@ -10,10 +10,12 @@ it, so a successor knows exactly which messages are in doubt. Safety does not de
 from __future__ import annotations
 
 import secrets
+import string
 import time
 from dataclasses import dataclass
+from urllib.parse import quote
 
-from bson import CodecOptions, ObjectId
+from bson import ObjectId
 from pymongo import ReturnDocument
 
 from saferetry._driver.types import AnySession, Document, in_session
@@ -54,7 +56,7 @@ class Lease:
         self._app = store.app
         self._collection = store.client[store.database].get_collection(
             COLLECTION,
-            codec_options=CodecOptions(),
+            codec_options=store.collection.codec_options,
             write_concern=store.collection.write_concern,
         )
         self._owner = secrets.token_hex(16)
@@ -92,7 +94,8 @@ class Lease:
         self._renewed_at = time.monotonic()
         stored = document.get("batch")
         batch = Batch(stored["topic"], stored["receipt"], stored["ids"]) if stored else None
-        return Handover(document["kafka_id"], batch)
+        # librdkafka's transactions take only printable ASCII as the name of a group.
+        return Handover(quote(document["kafka_id"], safe=string.punctuation + " "), batch)
 
     def renew(self) -> Steps[None]:
         """Extend the lease, or raise `LeaseLostError`."""

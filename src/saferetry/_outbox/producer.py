@@ -47,6 +47,8 @@ _IGNORED = (
     "max.in.flight.requests.per.connection",
     "queue.buffering.max.messages",
     "queue.buffering.max.kbytes",
+    "linger.ms",
+    "queue.buffering.max.ms",
     "group.instance.id",
     "transactional.id",
     "on_delivery",
@@ -209,6 +211,13 @@ class TransactionalProducer:
             self.poll()
             self._on_wait()
             time.sleep(_RETRY_PAUSE)
+
+
+def check_settings(config: KafkaConfig) -> None:
+    """Raise `ConfigurationError` now for a setting that would end the run at its first message."""
+    # Without brokers, the clients connect to nothing.
+    offline = {**config.settings, "bootstrap.servers": "", "metadata.broker.list": ""}
+    TransactionalProducer(KafkaConfig(config.app, offline), "check", on_wait=lambda: None).close()
 
 
 def _shared_settings(config: KafkaConfig) -> dict[str, object]:
