@@ -148,6 +148,11 @@ class Host:
         deadline = time.monotonic() + (_SHUTDOWN_TIMEOUT if uses_outbox else _IDLE_SHUTDOWN_TIMEOUT)
         for thread in self._threads:
             thread.join(max(0.0, deadline - time.monotonic()))
+        if uses_outbox and any(thread.is_alive() for thread in self._threads):
+            _log.warning(
+                "%s: run ends with the outbox's work in flight, which the next run takes over",
+                self._outbox.app,
+            )
 
     @contextlib.contextmanager
     def _stop_on_signals(self) -> Iterator[None]:

@@ -9,12 +9,13 @@ import threading
 
 import pytest
 
-from saferetry import App, MongoClient, events
+from saferetry import App, AsyncMongoClient, MongoClient, events
 from saferetry._outbox.calls import CallQueue
 from saferetry._steps import run
 from saferetry.errors import ConfigurationError, RefusedInRecordError
 from tests.outbox.running import TIMEOUT, committing, pending, running
-from tests.support import fail_command
+from tests.support import eventually, fail_command
+from tests.support.decoders import DISTORTING_REGISTRY
 from tests.support.driving import done
 from tests.support.service import sync_only
 
@@ -140,6 +141,69 @@ async def test_sys_exit_ends_the_run_and_keeps_the_call(service):
     with pytest.raises(SystemExit, match="enough"):
         await asyncio.to_thread(service.app.run)
     assert pending(service)
+
+
+@pytest.mark.parametrize(
+    "error", [asyncio.CancelledError(), BaseExceptionGroup("", [asyncio.CancelledError()])]
+)
+async def test_a_cancellation_within_a_call_is_retried(service, error):
+    errors = [error]
+
+    @service.app.after_commit
+    def send():
+        if errors:
+            raise errors.pop()
+
+    await committing(service)(send)
+    async with running(service) as until:
+        await until(lambda: not pending(service))
+    assert (errors, pending(service)) == ([], [])
+
+
+async def test_type_decoders_apply_to_the_arguments_alone(service):
+    service.client_options["type_registry"] = DISTORTING_REGISTRY
+    service.connect()
+    received = []
+
+    @service.app.after_commit
+    def send(text, *, idempotency_key):
+        received.append((text, idempotency_key))
+
+    await committing(service)(send, text="book")
+    (call,) = pending(service)
+    assert (await done(service.app.backlog()))["calls"] == 1
+    async with running(service) as until:
+        await until(lambda: received)
+    assert (received, pending(service)) == ([("BOOK", call["id"])], [])
+
+
+@sync_only
+async def test_a_call_that_outlives_its_lease_or_the_run_is_logged(service, caplog, monkeypatch):
+    monkeypatch.setattr("saferetry._host._SHUTDOWN_TIMEOUT", 0)
+    release = threading.Event()
+    send = service.app.after_commit(name="send", lease=1e-6)(lambda: release.wait(TIMEOUT))
+    await committing(service)(send)
+    async with running(service) as until:
+        await until(lambda: pending(service, attempts=1))
+    assert "work in flight" in caplog.text
+    release.set()
+    eventually(lambda: not pending(service), TIMEOUT)
+    assert "longer than its lease" in caplog.text
+
+
+def test_run_refuses_an_async_client_whose_event_loop_has_ended(mongod, database_name):
+    app = App("shop", AsyncMongoClient(mongod.uri), database=database_name)
+    app.after_commit(lambda: None)
+    with asyncio.Runner() as runner:
+        runner.run(app.client.aconnect())
+        watchdog = threading.Timer(5, app.stop)
+        watchdog.start()
+        try:
+            with pytest.raises(ConfigurationError, match="event loop"):
+                app.run()
+        finally:
+            watchdog.cancel()
+            runner.run(app.client.close())
 
 
 def live_until(moment, uri, database):

@@ -1,10 +1,12 @@
 """`drain`, and the arguments of after-commit calls, in memory and on a server."""
 
 import json
+import threading
 from decimal import Decimal
 
 import pytest
 from pydantic import BaseModel
+from pymongo.results import InsertOneResult
 
 from saferetry.errors import ConfigurationError, RefusedInRecordError
 from saferetry.testing import deliver_twice, drain, feed_async
@@ -74,11 +76,19 @@ async def test_bad_arguments_are_refused_at_the_call(in_memory):
         (TypeError, {}),
         (TypeError, {"order": 1, "idempotency_key": "mine"}),
         (ConfigurationError, {"order": object()}),
+        (ConfigurationError, {"order": InsertOneResult(1, acknowledged=True)}),
         (ValueError, {"order": bytes(2**24)}),
         (ValueError, {"order": json.loads("[" * 178 + "]" * 178)}),
     ]:
         with pytest.raises(error, match="send"):
             await commit(send, **arguments)
+
+
+async def test_a_plain_function_does_not_block_the_event_loop(shop):
+    threads = []
+    await committing(shop)(shop.app.after_commit(lambda: threads.append(threading.get_ident())))
+    await done(drain(shop.app))
+    assert (threads == [threading.get_ident()]) is not shop.api.is_async
 
 
 async def test_a_call_whose_body_has_not_run_stays_pending(in_memory):
@@ -89,7 +99,11 @@ async def test_a_call_whose_body_has_not_run_stays_pending(in_memory):
 
 
 async def test_a_call_in_memory_cannot_reach_a_real_server(in_memory, on_server):
-    send = in_memory.app.after_commit(lambda: on_server.db.c.insert_one({}))
+    @in_memory.app.after_commit
+    @in_memory.api.function
+    async def send():
+        await done(on_server.db.c.insert_one({}))
+
     await committing(in_memory)(send)
     with pytest.raises(RefusedInRecordError, match="real one"):
         await done(drain(in_memory.app))

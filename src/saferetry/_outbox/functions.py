@@ -13,9 +13,9 @@ from saferetry import _tracing
 from saferetry._driver.backend import is_async
 from saferetry._driver.types import AnyClient, Document
 from saferetry._outbox.store import OutboxStore
-from saferetry._serialization import MAX_DOCUMENT_BYTES, codec_of
+from saferetry._serialization import MAX_DOCUMENT_BYTES, apply_codec, codec_of
 from saferetry._steps import Steps
-from saferetry._typed.codec import ValueCodec
+from saferetry._typed.codec import Encoded, ValueCodec
 from saferetry._validation import require
 from saferetry.errors import ConfigurationError
 
@@ -63,6 +63,10 @@ class AfterCommitFunction:
             f"{self.name} is a coroutine function: its app needs an AsyncMongoClient",
         )
 
+    def would_block_loop(self, client: AnyClient) -> bool:
+        """Return whether it must run in a thread, and not in the client's event loop."""
+        return is_async(client) and not self.is_async
+
     def record(
         self, store: OutboxStore, args: Sequence[object], kwargs: Mapping[str, object]
     ) -> Coroutine[None, None, None] | None:
@@ -76,7 +80,7 @@ class AfterCommitFunction:
         """
         self._check_arguments(args, kwargs)
         arguments: list[tuple[int | str, object]] = [*enumerate(args), *kwargs.items()]
-        forms = {slot: self._codec(slot).encode(value, store.client) for slot, value in arguments}
+        forms = {slot: self._encode(slot, value, store.client) for slot, value in arguments}
         call: dict[str, object] = {
             "call": self.name,
             "args": [forms[position].plain for position in range(len(args))],
@@ -90,26 +94,26 @@ class AfterCommitFunction:
         store.stage(call, f"the after-commit function {self.name}")
         return _recorded() if self.is_async else None
 
-    def call(self, stored: Document) -> Steps[None]:
+    def call(self, stored: Document, client: AnyClient) -> Steps[None]:
         """Run the function for a stored call, in a span if tracing is enabled."""
         tracer = _tracing.tracer
         if tracer is None:
-            return (yield from self._call(stored))
+            return (yield from self._call(stored, client))
         span = tracer.start_consumer_span(f"process {self.name}", {}, stored.get("trace", ()))
         try:
             with tracer.activate(span):
-                yield from self._call(stored)
+                yield from self._call(stored, client)
         except BaseException as exc:
             tracer.end(span, exc)
             raise
         tracer.end(span, None)
 
-    def _call(self, stored: Document) -> Steps[None]:
+    def _call(self, stored: Document, client: AnyClient) -> Steps[None]:
         self._check_arguments(stored["args"], stored["kwargs"])  # the signature may have changed
         typed = dict(stored.get("typed", ()))
 
         def decode(slot: int | str, plain: object) -> object:
-            return self._codec(slot).decode(plain, typed.get(slot))
+            return self._codec(slot).decode(apply_codec(plain, client), typed.get(slot))
 
         args = [decode(position, plain) for position, plain in enumerate(stored["args"])]
         kwargs = {name: decode(name, plain) for name, plain in stored["kwargs"].items()}
@@ -121,6 +125,15 @@ class AfterCommitFunction:
             raise ConfigurationError(
                 f"{self.name} returned a {type(result).__name__}, so its body has not run"
             )
+
+    def _encode(self, slot: int | str, value: object, client: AnyClient) -> Encoded:
+        form = self._codec(slot).encode(value, client)
+        require(
+            value is None or form.value is not None,
+            f"{self.name} would get None for its {type(value).__name__}: annotate the parameter "
+            "with that type, or pass plain values",
+        )
+        return form
 
     def _check_arguments(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
         if self._takes_key and _KEY_PARAMETER in kwargs:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from bson import CodecOptions, ObjectId
+from bson import ObjectId
 from pymongo.read_concern import ReadConcern
 
 from saferetry import events
-from saferetry._driver.types import AnyCollection, AnySession, Document, in_session
+from saferetry._driver.types import AnySession, Document, in_session
 from saferetry._outbox.store import OutboxStore
 from saferetry._steps import Steps
 
@@ -24,10 +24,7 @@ class PendingMessages:
     def __init__(self, store: OutboxStore, session: AnySession) -> None:
         self._app = store.app
         self._session = in_session(session)
-        # The application's type decoders must not change a payload.
-        self._collection: AnyCollection = store.collection.with_options(
-            codec_options=CodecOptions()
-        )
+        self._collection = store.collection
         # A majority read can return a message without an earlier one: it changes its snapshot when
         # it yields, and does not wait for a prepared cross-shard transaction.
         self._snapshot = self._collection.with_options(read_concern=ReadConcern("snapshot"))

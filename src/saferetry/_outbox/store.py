@@ -35,7 +35,7 @@ from saferetry._deadline import Deadline
 from saferetry._driver.binding import current_transaction
 from saferetry._driver.types import AnyClient, AnySession, Document, in_session
 from saferetry._retry.client_state import state_of
-from saferetry._serialization import codec_of
+from saferetry._serialization import VERBATIM_CODEC, codec_of
 from saferetry._steps import Steps
 from saferetry._transaction.base import Transaction
 from saferetry._transaction.staging import Destination
@@ -71,7 +71,8 @@ class OutboxStore(Destination):
         app: the app's name.
         client: the app's client.
         database: the name of the database.
-        collection: reads from the primary, and reads and writes with majority concern.
+        collection: reads from the primary and without the client's type decoders, and reads and
+            writes with majority concern.
         has_messages: whether this process knows that the app publishes.
         order: the `sort` for the oldest item first. In memory, that is the natural order.
     """
@@ -82,13 +83,14 @@ class OutboxStore(Destination):
         self.database = database
         self.collection = client[database].get_collection(
             COLLECTION,
-            codec_options=codec_of(client),
+            codec_options=VERBATIM_CODEC,
             read_concern=ReadConcern("majority"),
             read_preference=ReadPreference.PRIMARY,
             write_concern=WriteConcern("majority"),
         )
         self.has_messages = False
         self.order = None if state_of(client).memory_server else [("ts", 1)]
+        self._encoding_collection = self.collection.with_options(codec_options=codec_of(client))
         self._is_prepared = False
 
     def stage(self, item: Document, caller: str) -> None:
@@ -152,4 +154,4 @@ class OutboxStore(Destination):
             for item in items
         ]
         yield from self.prepare(session)
-        yield lambda: self.collection.insert_many(documents, **in_session(session))
+        yield lambda: self._encoding_collection.insert_many(documents, **in_session(session))

@@ -13,7 +13,6 @@ from bson.errors import BSONError
 from pymongo.errors import PyMongoError
 
 from saferetry import events
-from saferetry._driver.backend import is_async
 from saferetry._driver.types import Document
 from saferetry._error_codes import error_name
 from saferetry._kafka.blocking import StepRunner
@@ -87,12 +86,12 @@ class CallWorkers:
 
     def _attempt(self, call: Document) -> None:
         function = self._functions[call["call"]]
-        would_block_loop = is_async(self._store.client) and not function.is_async
-        run_steps = run if would_block_loop else self._run_steps
         started = time.monotonic()
         try:
-            Context().run(run_steps, function.call(call))
-        except Exception as exc:  # noqa: BLE001 - every error is retried
+            self._run_function(function, call)
+        except (SystemExit, KeyboardInterrupt):
+            raise
+        except BaseException as exc:  # noqa: BLE001 - even a cancellation is the call's own error
             _log.warning(
                 "%s: call %s failed with %s", function.name, call["id"], format_frames(exc)
             )
@@ -103,6 +102,23 @@ class CallWorkers:
         while not self._try("remove", self._queue.complete(call)) and not self._stopping.is_set():
             self._probe.heartbeat(self._hang_timeout)
         self._emit("done", call, time.monotonic() - started)
+
+    def _run_function(self, function: AfterCommitFunction, call: Document) -> None:
+        client = self._store.client
+        run_steps = run if function.would_block_loop(client) else self._run_steps
+        started = time.monotonic()
+        try:
+            Context().run(run_steps, function.call(call, client))
+        finally:
+            seconds = time.monotonic() - started
+            if seconds > function.lease:
+                _log.warning(
+                    "%s: call %s took %.0f s, longer than its lease, so another worker may have "
+                    "repeated it: give the function a timeout, or raise lease=",
+                    function.name,
+                    call["id"],
+                    seconds,
+                )
 
     def _try(self, action: str, steps: Steps[T]) -> T | None:
         """Run an operation on the queue. If it fails, report that, pause and return None."""
@@ -119,7 +135,7 @@ class CallWorkers:
         return result
 
     def _emit(
-        self, kind: events.Kind, call: Document, seconds: float, exc: Exception | None = None
+        self, kind: events.Kind, call: Document, seconds: float, exc: BaseException | None = None
     ) -> None:
         detail = f"call {call['id']}, attempt {call['attempts']}"
         events.emit(

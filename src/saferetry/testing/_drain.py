@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 from saferetry._driver.backend import backend_of
 from saferetry._driver.binding import current_transaction
 from saferetry._outbox.store import IS_MESSAGE, IS_WAITING_CALL, OutboxStore
-from saferetry._steps import Steps
+from saferetry._steps import Steps, run
 from saferetry._transaction.budget import RetryBudget
 from saferetry.app import App
 from saferetry.testing._mock_client import MockClient
@@ -69,7 +70,12 @@ def _run_calls(app: App, store: OutboxStore) -> Steps[None]:
     token = current_transaction.set(guard)
     try:
         while call := (yield partial(store.collection.find_one, is_pending, sort=store.order)):
-            yield from app._functions[call["call"]].call(call)
+            function = app._functions[call["call"]]
+            steps = function.call(call, store.client)
+            if function.would_block_loop(store.client):
+                yield partial(asyncio.to_thread, run, steps)
+            else:
+                yield from steps
             yield partial(store.collection.delete_one, {"_id": call["_id"]})
     finally:
         current_transaction.reset(token)
