@@ -12,6 +12,7 @@ from faststream.kafka import KafkaBroker
 
 import saferetry.kafka
 from saferetry._compat.kafka.messages import Message
+from saferetry.errors import ConfigurationError
 from tests.kafka.shop import consumer_settings
 from tests.support import eventually
 from tests.support.service import async_only
@@ -25,10 +26,11 @@ pytestmark = [
 every_library = pytest.mark.parametrize("library", ["confluent-kafka", "kafka-python", "aiokafka"])
 
 
-def consume(library, shop, handle, **options):
+def consume(library, shop, handle, config=(), **options):
     settings = {"group_id": shop.name, "enable_auto_commit": False, "auto_offset_reset": "earliest"}
     settings["bootstrap_servers"] = shop.kafka.address
     settings["session_timeout_ms"] = 30_000
+    settings.update(config)
     options.update(topics=shop.name, group=shop.name)
 
     async def consume_async():
@@ -114,6 +116,87 @@ def test_a_rebalance_commits_what_is_done(library, open_shop):
             stop.set()
     positions = [(each.partition, each.offset) for each in map(Message.of, first + second)]
     assert len(set(positions)) == len(positions) == shop.produced.total()
+
+
+@every_library
+def test_a_message_that_a_rebalance_abandons_is_handled_again(library, open_shop):
+    shop = open_shop(partitions=2)
+    stop = threading.Event()
+    other_has_joined = threading.Event()
+    finished = []
+    records = []
+
+    def handle(raw):
+        records.append(saferetry.current_record())
+        if len(records) == 1:
+            assert other_has_joined.wait(90)
+        else:
+            finished.append(Message.of(raw).offset)
+
+    with ThreadPoolExecutor() as pool:
+
+        def join(member):
+            # The range assignor leaves partition 0 with the member whose ID comes first.
+            config = {"client_id": member, "heartbeat_interval_ms": 200}
+            budget = saferetry.kafka.PollBudget(1_000, 1)
+            return pool.submit(consume, library, shop, handle, config, stop=stop, budget=budget)
+
+        try:
+            shop.produce("abc")
+            runs = [join("a")]
+            eventually(lambda: records, 60)
+            runs.append(join("b"))
+            eventually(lambda: records[0].is_abandoned, 60)
+            other_has_joined.set()
+            eventually(lambda: 2 in finished, 60)
+        finally:
+            other_has_joined.set()
+            stop.set()
+    assert [run.result() for run in runs] == [None, None]
+    assert finished == [0, 1, 2]
+
+
+@every_library
+def test_a_stop_keeps_committing_while_the_last_message_finishes(library, shop):
+    stop = threading.Event()
+
+    def handle(raw):
+        if Message.of(raw).offset == 1:
+            stop.set()
+            eventually(lambda: committed(shop) == 1, 30)
+
+    shop.produce("abc")
+    consume(library, shop, handle, stop=stop, commit_seconds=3)
+    assert committed(shop) == 2
+
+
+def test_the_default_budget_follows_the_consumers_poll_interval(shop):
+    stop = threading.Event()
+    seconds = []
+
+    def handle(raw):
+        seconds.append(saferetry.current_record().remaining())
+        stop.set()
+
+    shop.produce("a")
+    consume("kafka-python", shop, handle, {"max_poll_interval_ms": 40_000}, stop=stop)
+    assert 0 < seconds[0] <= 36
+
+
+async def test_a_message_whose_handler_returns_an_awaitable_is_not_done():
+    batches = [["a"]]
+    deleted = []
+    stop = threading.Event()
+    unfinished = asyncio.get_running_loop().create_future()
+    with pytest.raises(ConfigurationError, match="returned a Future"):
+        saferetry.kafka.run_source(
+            lambda: batches.pop() if batches else stop.set(),
+            lambda message: unfinished,
+            delete=deleted.append,
+            visibility_timeout=60,
+            stop=stop,
+        )
+    assert deleted == []
 
 
 @async_only

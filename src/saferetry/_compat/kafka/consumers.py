@@ -58,6 +58,15 @@ class Consumer(ABC):
         if native in self._consumer.assignment():
             self._consumer.resume(native)
 
+    def rewind_if_skipped(self, offset: int, message: Message) -> bool:  # noqa: ARG002
+        """Go back, and return True, if `message` has come in place of an abandoned offset."""
+        return False  # after a rebalance, the library itself returns to the committed offset
+
+    @property
+    def max_poll_interval_ms(self) -> int | None:
+        """The consumer's own setting, if its library tells."""
+        return None
+
     def _listener(self, revoked: Callable[..., Any], lost: Callable[..., Any]) -> object:
         methods = {
             "on_partitions_assigned": lambda _listener, _partitions: None,
@@ -118,6 +127,20 @@ class _KafkaPython(Consumer):
                 for partition, offset in offsets.items()
             }
         )
+
+    def rewind_if_skipped(self, offset: int, message: Message) -> bool:
+        # A partition that comes back in a rebalance keeps its position.
+        partition = self._library.TopicPartition(*message.source)
+        first_undone = max(offset, self._consumer.committed(partition) or 0)
+        if message.offset <= first_undone:
+            return False
+        if partition in self._consumer.assignment():
+            self._consumer.seek(partition, first_undone)
+        return True
+
+    @property
+    def max_poll_interval_ms(self) -> int:
+        return int(self._consumer.config["max_poll_interval_ms"])
 
 
 class _AioKafka(Consumer):

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import threading
 import time
@@ -14,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from saferetry._compat.errors import DeadLetterError, PartitionLostError, TakenOverError
+from saferetry._compat.errors import DeadLetterError, PartitionLostError, TakenOverError, require
 from saferetry._compat.execution import finished
 from saferetry._compat.handler import is_transactional
 from saferetry._compat.kafka.consumers import Consumer
@@ -71,6 +72,7 @@ class Loop:
         self._paused_until: dict[Partition, float] = {}
         self._retries = Counter[Partition]()
         self._offsets: dict[Partition, int] = {}  # done, but not committed
+        self._abandoned: dict[Partition, int] = {}  # offsets that a rebalance has left undone
         self._uncommitted = 0
         self._last_commit = time.monotonic()
 
@@ -81,10 +83,13 @@ class Loop:
                 self._consumer.subscribe, self._options.topics, self._on_revoked, self._on_lost
             )
             while self._failure is None and not should_stop():
-                yield from self._advance()
-            yield from self._finish_message()
+                yield from self._advance(_BUSY_POLL_INTERVAL)
+            # Polling goes on, or the consumer could lose its membership before the last commit.
+            ends = time.monotonic() + self._seconds_to_finish()
+            while self._in_flight is not None and (seconds := ends - time.monotonic()) > 0:
+                yield from self._advance(min(seconds, _BUSY_POLL_INTERVAL))
         except (Exception, KeyboardInterrupt, SystemExit):
-            yield from self._finish_message()
+            yield from self._await_message(self._seconds_to_finish())
             raise
         finally:
             if self._in_flight is not None:
@@ -95,7 +100,8 @@ class Loop:
         if self._failure is not None:
             raise self._failure
 
-    def _advance(self) -> Steps[None]:
+    def _advance(self, wait: float) -> Steps[None]:
+        """Poll once, wait up to so many seconds for the message in flight, and commit if due."""
         now = time.monotonic()
         is_idle = self._in_flight is None
         if is_idle:
@@ -107,23 +113,27 @@ class Loop:
             self._start(message)
         elif message is not None:
             self._hold(message, 0.0)
-        yield from self._await_message(_BUSY_POLL_INTERVAL)
+        yield from self._await_message(wait)
         is_due = now - self._last_commit >= self._options.commit_seconds
         if is_due or self._uncommitted >= self._options.commit_records:
             yield from self._commit()
 
     def _start(self, message: Message) -> None:
+        abandoned = self._abandoned.pop(message.source, None)
+        if abandoned is not None and self._consumer.rewind_if_skipped(abandoned, message):
+            return
         options = self._options
         key = RecordKey(*message.source, message.offset, options.group)
         record = Record(key, options.new_budget(), options.settings, "consumed")
         error = self._worker.start(error_of(partial(options.handler, message.raw), record))
         self._in_flight = _InFlight(message, record, error)
 
-    def _finish_message(self) -> Steps[None]:
-        if self._in_flight is not None:
-            seconds = self._options.stop_seconds
-            remaining = self._in_flight.record.remaining()
-            yield from self._await_message(remaining if seconds is None else seconds)
+    def _seconds_to_finish(self) -> float:
+        current = self._in_flight
+        if current is None:
+            return 0.0
+        seconds = self._options.stop_seconds
+        return current.record.remaining() if seconds is None else seconds
 
     def _await_message(self, seconds: float) -> Steps[None]:
         current = self._in_flight
@@ -193,8 +203,10 @@ class Loop:
 
     def _on_lost(self, partitions: list[Partition]) -> Steps[None]:
         with self._lock:
-            if self._in_flight is not None and self._in_flight.message.source in partitions:
-                self._in_flight.record.is_abandoned = True
+            current = self._in_flight
+            if current is not None and current.message.source in partitions:
+                current.record.is_abandoned = True
+                self._abandoned[current.message.source] = current.message.offset
         for partition in partitions:
             self._offsets.pop(partition, None)
         yield partial(self._resume, partitions)  # a pause would outlast the reassignment
@@ -205,7 +217,12 @@ def error_of(handle: Callable[[], object], record: Record) -> Steps[BaseExceptio
     """Handle a message in a record, and return what that has raised."""
     try:
         with record.entered():
-            finished((yield handle), "handler")
+            result = finished((yield handle), "handler")
+            require(
+                not inspect.isawaitable(result),
+                f"the handler returned a {type(result).__name__}, whose work would run after the "
+                "message counts as done: await it in the handler",
+            )
     except BaseException as exc:  # noqa: BLE001 - the loop decides
         return exc
     return None

@@ -14,7 +14,7 @@ from typing import Any
 
 from saferetry import _deprecated, _steps
 from saferetry._compat.errors import require
-from saferetry._compat.kafka.consumers import adapt
+from saferetry._compat.kafka.consumers import Consumer, adapt
 from saferetry._compat.kafka.loop import Loop, LoopOptions, error_of
 from saferetry._compat.kafka.workers import TaskWorker, ThreadWorker
 from saferetry._compat.keys import RecordKey
@@ -37,7 +37,7 @@ def run(
 ) -> None:
     """Consume with confluent-kafka or kafka-python until SIGTERM or `stop`, and then close."""
     adapter = adapt(consumer, is_async=False)
-    checked = _loop_options(handler, **options)
+    checked = _loop_options(adapter, handler, **options)
     with _stop_requests(stop) as should_stop:
         _steps.run(Loop(adapter, ThreadWorker(), checked).run(should_stop))
 
@@ -46,12 +46,14 @@ async def arun(
     consumer: object, handler: Handler, *, stop: asyncio.Event | None = None, **options: Any
 ) -> None:
     """Do the same as `run` with an aiokafka consumer that has not been started."""
-    loop = Loop(adapt(consumer, is_async=True), TaskWorker(), _loop_options(handler, **options))
+    adapter = adapt(consumer, is_async=True)
+    loop = Loop(adapter, TaskWorker(), _loop_options(adapter, handler, **options))
     with _stop_requests(stop) as should_stop:
         await _steps.run_async(loop.run(should_stop))
 
 
 def _loop_options(
+    consumer: Consumer,
     handler: Handler,
     *,
     topics: str | Sequence[str],
@@ -71,7 +73,8 @@ def _loop_options(
     if report_seconds is not None:
         _deprecated.warn("run(report_seconds=...)", "App.health", has_effect=False)
     settings = settings_of(None)
-    poll = budget or PollBudget(settings.max_poll_interval_ms or DEFAULT_POLL_INTERVAL_MS, 1)
+    interval_ms = consumer.max_poll_interval_ms or settings.max_poll_interval_ms
+    poll = budget or PollBudget(interval_ms or DEFAULT_POLL_INTERVAL_MS, 1)
 
     def new_budget() -> Budget:
         _start_interval(poll, 1)
