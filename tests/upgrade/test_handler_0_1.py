@@ -8,6 +8,7 @@ from pymongo.errors import BulkWriteError, ConnectionFailure, PyMongoError
 
 import saferetry
 import saferetry.kafka
+import saferetry.testing
 from saferetry import Settings, errors
 from tests.support import fail_command
 from tests.support.driving import done
@@ -229,3 +230,12 @@ async def test_a_redelivery_with_derived_ids_accepts_any_field_name(service, nam
     await done(pay("a"))
     assert service.stored("host") == ["changed"] * 2
     assert service.stored(name) == ["$b"] * 2
+
+
+def test_a_redelivery_in_memory_accepts_a_dotted_field_name():
+    orders = saferetry.testing.mock_client().shop.orders
+    pay = saferetry.handler(
+        lambda order: orders.insert_one({"a.b": 1}), key=str, name="pay", derive_ids=True
+    )
+    assert pay("a").inserted_id == pay("a").inserted_id
+    assert orders.count_documents({}) == 1

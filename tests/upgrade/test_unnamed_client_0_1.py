@@ -8,6 +8,7 @@ import pytest
 import saferetry
 from saferetry import errors
 from saferetry._retry.client_state import live_clients
+from saferetry.testing import AsyncMockClient, MockClient
 from tests.support.driving import done
 from tests.upgrade import releases
 
@@ -95,3 +96,15 @@ async def test_a_method_that_was_bound_before_the_adapters_loaded_counts_too(ser
     for _ in range(2):
         await done(bill("a"))
     assert len(service.stored()) == 1
+
+
+async def test_an_in_memory_client_is_found(service, handler):
+    client = AsyncMockClient() if service.api.is_async else MockClient()
+
+    async def work(order):
+        await done(client.shop.c.insert_one({}))
+
+    bill = handler(work)
+    for _ in range(2):
+        await done(bill("a"))
+    assert await done(client.shop.c.count_documents({})) == 1

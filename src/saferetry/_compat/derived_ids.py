@@ -25,6 +25,7 @@ from saferetry._compat.calls import Call
 from saferetry._compat.keys import RecordKey
 from saferetry._driver.adoption import inserted_document
 from saferetry._driver.types import Document
+from saferetry._retry.client_state import state_of
 from saferetry._steps import Steps
 
 
@@ -41,7 +42,7 @@ class DerivedIds:
         """Make a write, counting the documents of an earlier delivery as inserted."""
         if call.method == "insert_one":
             if (yield from self._find_stored(call, [call.first])):
-                yield partial(call.owner.update_one, *_upsert_of(call.first), upsert=True)
+                yield partial(call.owner.update_one, *_upsert_of(call, call.first), upsert=True)
                 return InsertOneResult(call.first["_id"], acknowledged=True)
         elif isinstance(call.first, Iterable) and not isinstance(call.first, Mapping):
             if call.method == "insert_many":
@@ -101,7 +102,8 @@ class DerivedIds:
 def _write_around(call: Call, requests: list[Any], stored: set[int]) -> Steps[Any]:
     """Make a bulk write in which the stored inserts keep their indexes, and count as inserted."""
     for index in stored:
-        requests[index] = UpdateOne(*_upsert_of(inserted_document(requests[index])), upsert=True)
+        document = inserted_document(requests[index])
+        requests[index] = UpdateOne(*_upsert_of(call, document), upsert=True)
     send = call.function if call.method == "bulk_write" else call.owner.bulk_write
     try:
         result = yield partial(send, requests, *call.args[1:], **call.kwargs)
@@ -123,10 +125,11 @@ def _count_as_inserted(result: dict[str, Any], indexes: set[int]) -> None:
     result["nMatched"] -= matched
 
 
-def _upsert_of(document: Document) -> tuple[Document, Document | list[Document]]:
+def _upsert_of(call: Call, document: Document) -> tuple[Document, Document | list[Document]]:
     """Return an update that changes nothing, but waits until a stored document is durable."""
     query = {"_id": document["_id"]}
-    if all(name and "." not in name and not name.startswith("$") for name in document):
+    has_paths = any(not name or "." in name or name.startswith("$") for name in document)
+    if not has_paths or state_of(call.client).memory_server:
         return query, {"$setOnInsert": document}
     # That operator would read these names as paths. mongomock lacks the general form.
     is_new = {"$eq": ["$$ROOT", query]}

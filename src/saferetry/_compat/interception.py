@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import cache, partial
+from types import ModuleType
 from typing import Any
 
 from gridfs import AsyncGridOutCursor, GridOutCursor
@@ -19,7 +20,7 @@ from pymongo.asynchronous.mongo_client import AsyncMongoClient
 from pymongo.synchronous.collection import Collection
 from pymongo.synchronous.database import Database
 from pymongo.synchronous.mongo_client import MongoClient
-from wrapt import wrap_function_wrapper
+from wrapt import register_post_import_hook, wrap_function_wrapper
 
 from saferetry._compat.calls import COMMANDS, DEFINITIONS, METADATA, METHODS, Call
 from saferetry._compat.clients import is_ours, overshoot_of
@@ -83,6 +84,23 @@ def install() -> None:
     wrap_function_wrapper("saferetry.client", "RetryLoop", _new_retry_loop)
     for module in SHARING_MODULES:
         wrap_function_wrapper(module, "take_seconds", _take_no_share)
+    register_post_import_hook(_patch_mock_client, "saferetry.testing._mock_client")
+
+
+@cache
+def _patch_mock_client(module: ModuleType) -> None:
+    wrap_function_wrapper(module, "_Adapter._call", _find_mock_client)
+
+
+def _find_mock_client(
+    original: Callable[..., Any], adapter: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> Any:
+    """Let a transactional handler without `client=` find a `MockClient`, as it does a real one."""
+    record = current_record()
+    choice = None if record is None else record.transaction_choice()
+    if record and choice and not choice.is_final and adapter._self_client is not choice.client:
+        check_client(adapter._self_client, record)
+    return original(*args, **kwargs)
 
 
 def _take_no_share(*_call: object) -> float:
