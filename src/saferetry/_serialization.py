@@ -7,7 +7,7 @@ from typing import Any
 
 import bson
 from bson.binary import UuidRepresentation
-from bson.codec_options import CodecOptions, DatetimeConversion
+from bson.codec_options import CodecOptions, DatetimeConversion, TypeRegistry
 from bson.errors import BSONError
 
 from saferetry._driver.types import AnyClient
@@ -47,17 +47,24 @@ def round_trip(value: object, client: AnyClient) -> Any:
     Raises:
         Exception: one of `UNENCODABLE`, whose message may contain the value.
     """
-    if type(value).__module__ == "pymongo.results":
+    if _is_write_result(value):
         return None
     codec = codec_of(client)
     encoded = bson.encode({"value": value}, codec_options=codec)
     return bson.decode(encoded, codec_options=codec)["value"]
 
 
-def apply_codec(value: object, client: AnyClient) -> Any:
-    """Return a value that was read with `VERBATIM_CODEC` as the client would have read it."""
-    encoded = bson.encode({"value": value}, codec_options=VERBATIM_CODEC)
-    return bson.decode(encoded, codec_options=codec_of(client))["value"]
+def stored_form(value: object, client: AnyClient) -> Any:
+    """Return `round_trip` without the client's type decoders, which apply when it is read."""
+    codec = codec_of(client)
+    if not codec.type_registry.codecs or _is_write_result(value):
+        return round_trip(value, client)
+    encoded = bson.encode({"value": value}, codec_options=codec)
+    return bson.decode(encoded, codec.with_options(type_registry=TypeRegistry()))["value"]
+
+
+def _is_write_result(value: object) -> bool:
+    return type(value).__module__ == "pymongo.results"
 
 
 def describe_type(value: object, exc: Exception) -> str:

@@ -2,6 +2,7 @@
 
 import json
 import threading
+import uuid
 from decimal import Decimal
 
 import pytest
@@ -67,6 +68,19 @@ async def test_arguments_are_copied_at_the_call_and_keep_their_types(shop):
     await done(drain(shop.app))
     order = Order(total="1.50")
     assert received == [(order, [1], (1, 2), {"a"}, {"gift": order})]
+
+
+async def test_a_uuid_is_an_argument_like_any_other(shop):
+    received = []
+    order = uuid.uuid4()
+
+    @shop.app.after_commit
+    def send(order):
+        received.append(order)
+
+    await committing(shop)(send, order)
+    await done(drain(shop.app))
+    assert received == [order]
 
 
 async def test_bad_arguments_are_refused_at_the_call(in_memory):

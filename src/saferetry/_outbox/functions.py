@@ -13,7 +13,7 @@ from saferetry import _tracing
 from saferetry._driver.backend import is_async
 from saferetry._driver.types import AnyClient, Document
 from saferetry._outbox.store import OutboxStore
-from saferetry._serialization import MAX_DOCUMENT_BYTES, apply_codec, codec_of
+from saferetry._serialization import MAX_DOCUMENT_BYTES, codec_of, round_trip
 from saferetry._steps import Steps
 from saferetry._typed.codec import Encoded, ValueCodec
 from saferetry._validation import require
@@ -113,7 +113,7 @@ class AfterCommitFunction:
         typed = dict(stored.get("typed", ()))
 
         def decode(slot: int | str, plain: object) -> object:
-            return self._codec(slot).decode(apply_codec(plain, client), typed.get(slot))
+            return self._codec(slot).decode(round_trip(plain, client), typed.get(slot))
 
         args = [decode(position, plain) for position, plain in enumerate(stored["args"])]
         kwargs = {name: decode(name, plain) for name, plain in stored["kwargs"].items()}

@@ -20,6 +20,7 @@ from saferetry._serialization import (
     codec_of,
     describe_type,
     round_trip,
+    stored_form,
 )
 from saferetry._typed.adapter import MismatchError, UnusableTypeError, data_in
 from saferetry._typed.declared import DeclaredType
@@ -76,26 +77,27 @@ class ValueCodec:
         if value is None:
             return Encoded(None, None)
         try:
-            plain = round_trip(value, client)
+            plain = stored_form(value, client)
         except UNENCODABLE as exc:
             return self._encode_beyond_bson(value, describe_type(value, exc), client)
+        decoded = round_trip(plain, client) if codec_of(client).type_registry.codecs else plain
         if self._type.is_plain:
-            return Encoded(plain, plain)
+            return Encoded(decoded, plain)
         try:
             typed, rebuilt = self._type.dump(value)
             both = bson.encode({"plain": plain, **typed}, codec_options=codec_of(client))
             if len(both) > _MAX_BYTES_OF_BOTH_FORMS:
                 raise MismatchError("with its type it would exceed the limit of 16 MiB")
         except MismatchError as exc:
-            if type(plain) is not type(value) or plain != value:
+            if type(decoded) is not type(value) or decoded != value:
                 self._warn_once(exc)
-            return Encoded(plain, plain, {})
+            return Encoded(decoded, plain, {})
         return Encoded(rebuilt, plain, typed)
 
     def _encode_beyond_bson(self, value: object, kind: str, client: AnyClient) -> Encoded:
         try:
             typed, rebuilt = self._type.dump(value, lenient=True)
-            plain = round_trip(_approximate(data_in(typed["json"]), client), client)
+            plain = stored_form(_approximate(data_in(typed["json"]), client), client)
         except (MismatchError, *UNENCODABLE) as exc:
             reason = exc if isinstance(exc, MismatchError) else "BSON cannot encode its content"
             raise ConfigurationError(
@@ -155,6 +157,6 @@ def _approximate(data: object, client: AnyClient) -> object:
     if isinstance(data, list | tuple | set | frozenset | deque):
         return [_approximate(item, client) for item in data]
     try:
-        return round_trip(data, client)
+        return stored_form(data, client)
     except UNENCODABLE:
         return str(data)
