@@ -110,8 +110,8 @@ class Host:
             self._start(f"calls-{number}", workers.work)
 
     def _start_gauges(self) -> None:
-        sample = partial(gauges.sample, has_calls=bool(self._functions))
-        self._start("backlog", partial(sample, self._outbox, self._run_steps, self._stopping))
+        sample = partial(gauges.sample, self._outbox, self._run_steps, self._stopping)
+        self._start("backlog", sample)
 
     def _consume(self, config: KafkaConfig, probe: Probe) -> None:
         from saferetry._kafka.runner import Runner  # noqa: PLC0415 - optional dependency

@@ -4,7 +4,7 @@ Both get the same metrics: `saferetry_events_total` by kind, app, handler and er
 `events.Event`), `saferetry_record_seconds`, the duration of the handler calls that committed, and
 `saferetry_consumer_lag` for each Kafka partition that is assigned to this process. In `App.run`,
 `saferetry_outbox_items` and `saferetry_outbox_oldest_seconds` follow `App.backlog`.
-Alert on the kinds "gave_up", "failed", "paused", "blocked", "parked" and "stopped".
+Alert on the kinds "gave_up", "failed", "paused", "blocked", "parked", "unready" and "stopped".
 """
 
 from __future__ import annotations

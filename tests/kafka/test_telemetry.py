@@ -125,3 +125,15 @@ def test_retry_on_backs_off_further_until_the_message_succeeds(shop, monkeypatch
 
     shop.consume(app)
     assert attempts == [1, 2, 3, 1]
+
+
+def test_a_consumer_has_outbox_gauges_before_it_has_published(shop, monkeypatch):
+    monkeypatch.setattr("saferetry.events._listeners", set())
+    monkeypatch.setattr("saferetry._outbox.backlog.gauges.is_exported", False)
+    registry = CollectorRegistry()
+    metrics.to_prometheus(registry)
+    app = shop.app()
+    shop.add_insert_handler(app)
+    gauge = ("saferetry_outbox_oldest_seconds", {"app": shop.name})
+    with shop.running(app):
+        eventually(lambda: registry.get_sample_value(*gauge) == 0, 10)

@@ -66,3 +66,21 @@ async def test_doctor_notices_a_missing_relay_a_blocked_topic_and_a_parked_call(
     assert "MSG_SIZE_TOO_LARGE for events" in advice()
     outbox.update_one({"topic": None}, {"$rename": {"due": "parked"}})
     assert "retry_parked" in advice()
+
+
+@sync_only
+async def test_doctor_names_every_cause_of_a_backlog(service):
+    outbox = service.plain_db.saferetry_outbox
+    commit = committing(service)
+    for name in ("blocked", "waiting"):
+        await commit(service.app.publish, name, "a")
+    for name in ("failing", "parked"):
+        await commit(service.app.after_commit(name=name)(lambda: None))
+    outbox.update_one({"topic": "blocked"}, {"$set": {"error": "INVALID_RECORD"}})
+    outbox.update_many({"topic": {"$ne": "blocked"}}, OLD)
+    outbox.update_many({"topic": None}, {"$set": {"error": "OSError"}})
+    outbox.update_one({"call": "parked"}, {"$rename": {"due": "parked"}})
+    findings = examine(service.proxy.uri(service.plain_db.name))
+    (advice,) = [each.change for each in findings if each.topic == "outbox"]
+    causes = ["INVALID_RECORD for blocked", "no relay", "OSError for failing", "OSError for parked"]
+    assert [cause for cause in causes if cause not in advice] == []

@@ -16,6 +16,7 @@ from pymongo.database import Database
 from pymongo.errors import ConnectionFailure, OperationFailure, PyMongoError
 from pymongo.read_preferences import ReadPreference
 
+from saferetry._cli.outbox_advice import remedies
 from saferetry._cli.server_probe import probe
 from saferetry._cli.worst_case import describe_operation, describe_poll
 from saferetry._deadline import Deadline
@@ -34,7 +35,6 @@ from saferetry.client import MongoClient
 _Document = dict[str, Any]
 
 _TIMEOUT_SECONDS = 10.0
-_MAX_BACKLOG_SECONDS = 60.0
 # An `_id` of the right shape for each collection, to ask mongos how it would route a lookup.
 _SAMPLE_IDS: dict[str, _Document] = {
     RECORDS_COLLECTION: {"app": "", "handler": "", "key": ""},
@@ -342,30 +342,19 @@ def _check_outbox(database: Database[_Document], *, is_mongos: bool) -> Iterator
             is_wrong=True,
         )
     for app in apps:
-        yield _check_backlog(OutboxStore(app, database.client, database.name), database)
+        yield _check_backlog(database, app)
 
 
-def _check_backlog(store: OutboxStore, database: Database[_Document]) -> Finding:
+def _check_backlog(database: Database[_Document], app: str) -> Finding:
+    store = OutboxStore(app, database.client, database.name)
     backlog = run(measure(store))
     oldest = backlog["oldest"] or 0.0
     found = (
         f"{store.app} has {backlog['messages']:,} messages and {backlog['calls']:,} calls waiting "
         f"for up to {oldest:,.0f} s, and {backlog['parked']:,} parked calls"
     )
-    changes = []
-    if oldest > _MAX_BACKLOG_SECONDS:
-        is_failing = {"app": store.app, "error": {"$exists": True}, "parked": None}
-        failing = database[OUTBOX_COLLECTION].find_one(is_failing, ["topic", "call", "error"])
-        if failing is not None:
-            subject = failing.get("topic") or failing["call"]
-            changes.append(f"fix the cause of {failing['error']} for {subject}")
-        elif backlog["messages"]:
-            changes.append("no relay is keeping up: check that app.run(kafka) runs and is ready")
-        else:
-            changes.append("check that app.run() runs with these functions and enough workers")
-    if backlog["parked"]:
-        changes.append("fix the error of the parked calls, then call app.retry_parked()")
-    return Finding("outbox", found, "; ".join(changes), is_wrong=bool(changes))
+    changes = "; ".join(remedies(database[OUTBOX_COLLECTION], app))
+    return Finding("outbox", found, changes, is_wrong=bool(changes))
 
 
 def _check_sharding(database: Database[_Document]) -> Iterator[Finding]:

@@ -63,17 +63,10 @@ class Gauges:
         self.is_exported = False
         self._samples: dict[str, Backlog] = {}
 
-    def sample(
-        self,
-        store: OutboxStore,
-        run_steps: StepRunner,
-        stopping: threading.Event,
-        *,
-        has_calls: bool,
-    ) -> None:
-        """Measure an app that uses the outbox periodically, until `stopping` is set."""
+    def sample(self, store: OutboxStore, run_steps: StepRunner, stopping: threading.Event) -> None:
+        """Measure an app periodically, until `stopping` is set."""
         while not stopping.is_set():
-            if self.is_exported and (has_calls or store.has_messages):
+            if self.is_exported:
                 try:
                     self._samples[store.app] = run_steps(in_background(measure(store)))
                 except PyMongoError:  # the probes report it; an old sample would look healthy
