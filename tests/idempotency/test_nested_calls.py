@@ -62,9 +62,14 @@ async def test_failed_nested_call_leaves_no_partial_writes(service):
 
 @async_only
 async def test_timed_out_nested_call_leaves_no_partial_writes(service):
+    timeouts = []
+
     @service.once()
     async def pay(key: str) -> None:
         await service.insert("from")
+        # Not earlier: on Python 3.11, PyMongo can swallow a cancellation that arrives in a send.
+        while timeouts:
+            timeouts.pop().reschedule(0)
         await asyncio.sleep(0.3)
         await service.insert("to")
 
@@ -78,7 +83,8 @@ async def test_timed_out_nested_call_leaves_no_partial_writes(service):
         return "paid"
 
     async def with_timeout(key: str) -> None:
-        async with asyncio.timeout(0.1):
+        async with asyncio.timeout(None) as timeout:
+            timeouts.append(timeout)
             await pay(key)
 
     async def shielded(key: str) -> None:
