@@ -118,13 +118,15 @@ async def test_handlers_own_retry_loop_terminates(service, caught, calls):
 
 
 async def test_lasting_outage_raises_the_drivers_error(service):
-    service.connect(record_ms=300, socketTimeoutMS=100, serverSelectionTimeoutMS=100)
     handle = counting_handler(service)
+    await done(handle("first"))  # creating the collections can outlast the short timeouts
+    service.connect(record_ms=300, socketTimeoutMS=100, serverSelectionTimeoutMS=100)
     await done(handle("first"))
     for last in (0, 2):
         service.proxy.arm(mode="drop_reply", skip=last, times=1_000)
         with pytest.raises(NetworkTimeout):
             await done(handle("k"))
     service.proxy.arm(times=0)
+    service.connect()
     await done(handle("k"))
     assert service.stored("n", "totals") == [2]
