@@ -19,7 +19,9 @@ KEY = ("orders", 3, 0)
 
 
 def until_held(service, admin):
-    is_held = {"appName": service.app.name, "failpointMsg": {"$exists": True}}
+    fields = ("failpointMsg", "msg")  # the latter on MongoDB 4.4
+    has_message = [{field: "hangDuringBatchInsert"} for field in fields]
+    is_held = {"appName": service.app.name, "$or": has_message}
     eventually(lambda: admin.admin.command("currentOp", **is_held)["inprog"])
 
 
