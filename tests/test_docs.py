@@ -21,7 +21,7 @@ import pytest
 import saferetry
 from saferetry import Settings, errors, events
 from saferetry._demo.binaries import RELEASES
-from saferetry._demo.process import free_port
+from saferetry._demo.ports import reserve_port
 from tests.conftest import RawClient
 from tests.support import Mongod, eventually
 from tests.support.broker import Broker
@@ -123,7 +123,7 @@ def test_examples_behave_as_documented(
     page: Path, tmp_path: Path, mongod: Mongod, admin: RawClient
 ) -> None:
     admin.drop_database("shop")
-    port = free_port()
+    port = reserve_port()
     text = page.read_text(encoding="utf-8")
     with Broker() as kafka, ExitStack() as background:
         fast_join_settings = {

@@ -22,7 +22,8 @@ from confluent_kafka import KafkaError, KafkaException, Message, Producer, Topic
 from confluent_kafka.admin import AdminClient, OffsetSpec
 from confluent_kafka.cimpl import NewPartitions, NewTopic
 
-from saferetry._demo.process import LabError, Process, free_port
+from saferetry._demo.ports import reserve_port
+from saferetry._demo.process import LabError, Process
 from tests.support import eventually
 from tests.support.kraft import KraftCluster
 
@@ -49,7 +50,7 @@ class Tansu:
     """The process of the embedded broker, which stores its data in memory."""
 
     def __init__(self) -> None:
-        self._port = free_port()
+        self._port = reserve_port()
         self.address = f"127.0.0.1:{self._port}"
         self._running = ExitStack()
 

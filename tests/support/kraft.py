@@ -11,7 +11,8 @@ from pathlib import Path
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, ClusterMetadata
 
-from saferetry._demo.process import LabError, Process, free_port
+from saferetry._demo.ports import reserve_port
+from saferetry._demo.process import LabError, Process
 from tests.support.kafka_distribution import java_command, run_tool
 
 _TIMEOUT = 120.0  # seconds
@@ -52,9 +53,9 @@ class KraftNode:
 
     def __init__(self, node_id: int) -> None:
         self.id = node_id
-        self._port = free_port()
+        self._port = reserve_port()
         self.address = f"127.0.0.1:{self._port}"
-        self.controller_address = f"127.0.0.1:{free_port()}"
+        self.controller_address = f"127.0.0.1:{reserve_port()}"
 
     def format(self, folder: Path, properties: Mapping[str, object]) -> None:
         """Write the configuration and empty storage. `listeners` adds to the node's own."""

@@ -16,7 +16,7 @@ from confluent_kafka.admin import (
 )
 from cryptography.hazmat.primitives import serialization
 
-from saferetry._demo.process import free_port
+from saferetry._demo.ports import reserve_port
 from tests.support import eventually, random_name
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster
@@ -37,7 +37,7 @@ class SecureBroker(Broker):
 
     def __init__(self, folder: Path) -> None:
         self._authority = trustme.CA()
-        self._secure_address = f"127.0.0.1:{free_port()}"
+        self._secure_address = f"127.0.0.1:{reserve_port()}"
         keystore = folder / "keystore.pem"
         keystore.write_bytes(_keystore(self._authority.issue_cert("127.0.0.1")))
         properties = {

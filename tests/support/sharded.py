@@ -15,7 +15,8 @@ from pymongo import MongoClient
 
 from saferetry._demo.binaries import DEFAULT_SERIES, find_mongod, library_environment, pinned_mongod
 from saferetry._demo.mongod import Mongod
-from saferetry._demo.process import Process, free_port
+from saferetry._demo.ports import reserve_port
+from saferetry._demo.process import Process
 from saferetry._demo.proxy import Proxy
 from tests.support.failpoints import Client
 
@@ -28,8 +29,8 @@ class Mongos:
     """A context manager that runs a mongos on 127.0.0.1. Its ports survive a restart."""
 
     def __init__(self, binary: Path, config_server: str, key_file: Path) -> None:
-        self.port = free_port()
-        self._load_balancer_port = free_port()
+        self.port = reserve_port()
+        self._load_balancer_port = reserve_port()
         command = [str(binary), "--configdb", config_server, "--keyFile", str(key_file)]
         command += ["--bind_ip", "127.0.0.1", "--port", str(self.port), "--nounixsocket"]
         for parameter in (

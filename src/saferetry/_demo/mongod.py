@@ -14,7 +14,8 @@ from pymongo import MongoClient
 from pymongo.errors import AutoReconnect, ConfigurationError, OperationFailure
 
 from saferetry._demo.binaries import find_mongod, library_environment
-from saferetry._demo.process import LabError, Process, free_port
+from saferetry._demo.ports import reserve_port
+from saferetry._demo.process import LabError, Process
 
 _STARTUP_TIMEOUT = 60.0  # seconds
 _NOT_YET_INITIALIZED = 94
@@ -52,7 +53,7 @@ class Mongod:
             extra_args: Additional command line arguments, e.g. `["--auth", "--keyFile", path]`.
             binary: The mongod to run. Defaults to the result of `find_mongod`.
         """
-        self.port = free_port()
+        self.port = reserve_port()
         self._replica_set = replica_set
         self._initiate = initiate
         self._needs_initiation = initiate and replica_set is not None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import secrets
 import signal
 import socket
 import subprocess
@@ -15,8 +14,6 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from pathlib import Path
 
-# Below the ephemeral range, so that no outgoing connection takes the port of a restarting server.
-_PORTS = range(20_000, 32_000)
 _LOG_TAIL_LINES = 15
 
 # Sets PR_SET_PDEATHSIG (1), which survives execv, and then executes the real command. Doing this in
@@ -32,18 +29,6 @@ os.execv(sys.argv[2], sys.argv[2:])
 
 class LabError(RuntimeError):
     """A demo or test server could not be found or started, or did not behave as arranged."""
-
-
-def free_port() -> int:
-    """Return an unused TCP port on 127.0.0.1."""
-    while True:
-        port = _PORTS.start + secrets.randbelow(len(_PORTS))
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-            return port
 
 
 class Process:
