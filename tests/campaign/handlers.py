@@ -40,6 +40,11 @@ CLIENT_ONLY = "client"  # only with saferetry's client: each operation takes eff
 SYNC = "sync"
 ASYNC = "async"
 
+# Takes 1.5 s. A sleep in `$where` would take up to three times as long, because the server can
+# evaluate a filter several times for one document.
+_SLOW_ONE = {"body": "function() { sleep(1500); return 1 }", "args": [], "lang": "js"}
+_SLOW_INCREMENT = [{"$set": {"times": {"$add": ["$times", {"$toInt": {"$function": _SLOW_ONE}}]}}}]
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Handler:
@@ -259,10 +264,10 @@ class Shop:
     @register(modes=[CLIENT_ONLY])
     async def writes_for_longer_than_the_socket_waits(self, case: int, lines: list[str]) -> Any:
         await resolve(self.orders.insert_one({"case": case, "times": 1}))
-        query = {"case": case}
+        update = {"$inc": {"times": 1}}
         if self.under_faults and case % 5 == 0:
-            query["$where"] = "sleep(1500) || true"
-        result = await resolve(self.orders.update_one(query, {"$inc": {"times": 1}}))
+            update = _SLOW_INCREMENT
+        result = await resolve(self.orders.update_one({"case": case}, update))
         return result.modified_count
 
     @register(may_fail_in=[DECORATED])
