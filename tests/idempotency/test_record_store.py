@@ -2,9 +2,10 @@
 
 from datetime import UTC, datetime, timedelta
 
-from bson.codec_options import TypeDecoder, TypeRegistry
+from bson.codec_options import TypeRegistry
 
 from tests.support import random_name
+from tests.support.decoders import decoder
 from tests.support.driving import done
 from tests.support.handlers import counting_handler
 
@@ -51,17 +52,8 @@ async def test_records_are_stored_in_the_current_clients_database(service):
     other.client.drop_database(other.name)
 
 
-class UppercaseDecoder(TypeDecoder):
-    """A decoder for a client's type registry."""
-
-    bson_type = str
-
-    def transform_bson(self, value: str) -> str:
-        return value.upper()
-
-
 async def test_record_is_found_despite_the_clients_type_registry(service):
-    service.client_options["type_registry"] = TypeRegistry([UppercaseDecoder()])
+    service.client_options["type_registry"] = TypeRegistry([decoder(str, str.upper)])
     service.connect()
 
     @service.once()
