@@ -93,6 +93,29 @@ def test_polls_during_a_slow_handler_lose_no_message(library, shop, monkeypatch)
     assert (seen, committed(shop)) == ([0, 1, 2], 3)
 
 
+def test_no_poll_of_kafka_python_is_too_short_to_count(shop, monkeypatch):
+    """Its oldest supported release ignores a poll without time, so a slow handler gets evicted."""
+    from kafka import KafkaConsumer  # noqa: PLC0415 - its import warns
+
+    stop = threading.Event()
+    timeouts = []
+    poll = KafkaConsumer.poll
+
+    def note_timeout(consumer, timeout_ms, **options):
+        timeouts.append(timeout_ms)
+        return poll(consumer, timeout_ms, **options)
+
+    def handle(raw):
+        earlier_polls = len(timeouts)
+        eventually(lambda: len(timeouts) > earlier_polls, 60)
+        stop.set()
+
+    monkeypatch.setattr(KafkaConsumer, "poll", note_timeout)
+    shop.produce("a")
+    consume("kafka-python", shop, handle, stop=stop)
+    assert min(timeouts) > 0
+
+
 @every_library
 def test_a_rebalance_commits_what_is_done(library, open_shop):
     shop = open_shop(partitions=2)

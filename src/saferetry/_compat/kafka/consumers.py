@@ -16,6 +16,7 @@ from saferetry._steps import Steps, run, run_async
 
 OnRebalance = Callable[[list[Partition]], Steps[None]]
 
+_SHORTEST_POLL_MS = 20
 _AUTO_COMMIT = "this consumer would commit unfinished messages: set enable_auto_commit=False"
 
 _log = logging.getLogger("saferetry")
@@ -114,7 +115,9 @@ class _KafkaPython(Consumer):
         self._consumer.subscribe(topics, listener=listener)
 
     def poll(self, seconds: float) -> Message | None:
-        return _only(self._consumer.poll(timeout_ms=round(seconds * 1000), max_records=1))
+        # Given no time, 2.1.0 returns before it has served the group or noted that it was polled.
+        timeout_ms = max(round(seconds * 1000), _SHORTEST_POLL_MS)
+        return _only(self._consumer.poll(timeout_ms=timeout_ms, max_records=1))
 
     def commit(self, offsets: Mapping[Partition, int]) -> None:
         library = self._library
