@@ -3,7 +3,7 @@
 #   make test          lint, types, layers, packages and all tests, on MongoDB 8.0; another series: MONGODB=7.0
 #   make pytest        the tests alone: PYTEST_ARGS=tests/retry
 #   make example       the example service's types and tests, against the built wheel
-#   make test-kafka    the Kafka tests on Apache Kafka; needs Java 17 and Maven
+#   make test-kafka    the Kafka tests on Apache Kafka; needs Java 17 and Maven. Another client: CONFLUENT_KAFKA=2.13.0
 #   make test-upgrade  releases 0.1 and 0.2 beside this one, on Apache Kafka; needs the git history
 #   make chaos         consumers under faults on three Kafka brokers: MESSAGES=20000 MODES=batch PROTOCOLS=consumer
 #   make chaos-outbox  topic to MongoDB to topic under faults: MESSAGES=20000 MODES=batch TOPOLOGY=sharded BROKERS=3
@@ -72,6 +72,14 @@ pytest: mongod
 
 kafka: $(VENV)/.dev
 	@$(BIN)/python -m tests.support.prepare_kafka
+
+ifdef CONFLUENT_KAFKA
+test-kafka chaos chaos-outbox: export PYTHONPATH := $(abspath .out/confluent-kafka-$(CONFLUENT_KAFKA))
+test-kafka chaos chaos-outbox: .out/confluent-kafka-$(CONFLUENT_KAFKA)
+endif
+
+.out/confluent-kafka-%: $(VENV)/.pip
+	$(PIP_INSTALL) --target $@ confluent-kafka==$*
 
 test-kafka: kafka mongod
 	KAFKA_SERVER=apache $(PYTEST) -m kafka --timeout 300 $(PYTEST_ARGS)

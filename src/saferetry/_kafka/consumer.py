@@ -27,6 +27,7 @@ from saferetry._kafka.membership import Membership
 from saferetry._kafka.messages import offset_of, topic_partition_of
 from saferetry._kafka.offsets import OffsetMovedError, OffsetStore
 from saferetry._kafka.partition import Partition
+from saferetry._kafka.polling import poll_many
 from saferetry._kafka.retries import is_retryable, is_transient_kafka_error
 from saferetry._kafka.topic import Topic
 from saferetry._kafka.topic_watch import TopicReplacedError, TopicWatch
@@ -44,8 +45,6 @@ _LAG_INTERVAL = 5.0  # between lookups of the end of a log that is not being fet
 _ELECTION_GRACE = 15.0  # for which a missing leader or primary is routine
 _MIN_HANG_TIMEOUT = 300.0  # longer than a lookup takes to fail during an outage
 _SUSPENSION_THRESHOLD = 1.0  # a longer gap between polls means that the process was suspended
-
-_MAX_POLL_MESSAGES = 500
 
 _log = logging.getLogger("saferetry")
 
@@ -199,12 +198,11 @@ class GroupConsumer:
 
     def _fetch(self) -> None:
         """Wait briefly for a message, then buffer it together with any others that are ready."""
-        first = self._consumer.poll(_POLL_TIMEOUT)
-        if first is None:
-            return
-        # A partition that is reassigned during `consume` has no fetcher yet, so that messages from
+        # A partition that is reassigned during the poll has no fetcher yet, so that messages from
         # its former assignment are ignored.
-        messages = [first, *self._consumer.consume(_MAX_POLL_MESSAGES, 0)]
+        messages = poll_many(self._consumer, _POLL_TIMEOUT)
+        if not messages:
+            return
         confirmed_topics = self._watch.confirmed().topics
         for message in messages:
             error = message.error()
