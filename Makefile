@@ -78,8 +78,9 @@ test-kafka chaos chaos-outbox: export PYTHONPATH := $(abspath .out/confluent-kaf
 test-kafka chaos chaos-outbox: .out/confluent-kafka-$(CONFLUENT_KAFKA)
 endif
 
+# The schema registry client of older releases imports orjson.
 .out/confluent-kafka-%: $(VENV)/.pip
-	$(PIP_INSTALL) --target $@ confluent-kafka==$*
+	$(PIP_INSTALL) --target $@ confluent-kafka==$* orjson
 
 test-kafka: kafka mongod
 	KAFKA_SERVER=apache $(PYTEST) -m kafka --timeout 300 $(PYTEST_ARGS)

@@ -107,26 +107,31 @@ def test_message_from_a_former_assignment_does_not_overtake_older_ones(
     class Reassigned(Consumer):
         """Loses and regains its partition just after `poll` has returned offset 5."""
 
-        is_pending = True
+        has_returned_five = False
+        is_reassigned = False
 
         def subscribe(self, topics: list[str], **callbacks: Any) -> None:
             self.callbacks = callbacks
             super().subscribe(topics, **callbacks)
 
         def poll(self, timeout: float) -> Any:
+            self.reassign_if_due()
             message = super().poll(timeout)
-            if self.is_pending and (message is None or message.offset() != 5):
-                return None
-            return message
+            if message is not None and message.offset() == 5:
+                self.has_returned_five = True
+            return message if self.has_returned_five else None
 
         def consume(self, *args: Any) -> Any:
-            if self.is_pending:
-                self.is_pending = False
+            self.reassign_if_due()
+            return super().consume(*args)
+
+        def reassign_if_due(self) -> None:
+            if self.has_returned_five and not self.is_reassigned:
+                self.is_reassigned = True
                 partitions = [TopicPartition(shop.name, 0)]
                 self.callbacks["on_revoke"](self, partitions)
                 self.incremental_unassign(partitions)
                 self.callbacks["on_assign"](self, partitions)
-            return super().consume(*args)
 
     use_consumer(monkeypatch, Reassigned)
     app = shop.app()
