@@ -114,6 +114,8 @@ def test_fenced_static_member_stops_with_the_reason(shop: Shop) -> None:
         eventually(app.health, TIMEOUT)
         with group_client(shop, **static) as twin:
             twin.subscribe([shop.name])
+            # confluent-kafka can deadlock if it is closed before it has polled its assignment.
+            eventually(lambda: twin.poll(0.1) is None and twin.assignment(), TIMEOUT)
             eventually(run.done, TIMEOUT)
 
 
