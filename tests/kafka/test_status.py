@@ -161,3 +161,29 @@ def test_worker_that_hangs_without_a_message_is_reported(
     shop.add_insert_handler(app)
     with pytest.raises(SafeRetryError, match="offset 0 for longer than"):
         shop.run(app, **{"max.poll.interval.ms": 3_000})
+
+
+def test_pending_events_are_served_before_the_close(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Closing with an assignment that has not been polled can deadlock confluent-kafka."""
+    app = shop.app()
+    shop.add_insert_handler(app)
+    calls = []
+
+    class StoppedWhileJoining(Consumer):
+        def subscribe(self, topics, **callbacks):
+            super().subscribe(topics, **callbacks)
+            app.stop()
+
+        def poll(self, timeout):
+            calls.append("poll")
+            return super().poll(timeout)
+
+        def close(self):
+            calls.append("close")
+            super().close()
+
+    use_consumer(monkeypatch, StoppedWhileJoining)
+    shop.run(app)
+    assert calls == ["poll", "close"]

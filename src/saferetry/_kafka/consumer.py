@@ -150,6 +150,8 @@ class GroupConsumer:
             with contextlib.suppress(KafkaException), contextlib.closing(consumer):
                 consumer.pause(consumer.assignment())
                 committer.flush(consumer, stores, _LAST_COMMIT_TIMEOUT)
+                # With an assignment still pending, `close` can deadlock while it holds the GIL.
+                consumer.poll(0)
 
         # In a separate thread, because an unresponsive broker would block it for minutes.
         closing = threading.Thread(target=leave, daemon=True)
