@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import closing
 
 import pytest
-from confluent_kafka import Consumer, KafkaException, TopicPartition
+from confluent_kafka import Consumer, TopicPartition
 
-from saferetry._kafka.retries import is_transient_kafka_error
+from saferetry._kafka.retries import retry_until
 from tests.kafka.shop import Shop
-from tests.support import eventually
 
 TIMEOUT = 60.0  # seconds
 
@@ -22,17 +22,9 @@ def group_client(shop: Shop, **settings: object) -> closing[Consumer]:
 
 def committed_offset(shop: Shop) -> int:
     """Return the group's offset in the first partition, once the group has a coordinator."""
-
-    def look_up() -> list[TopicPartition]:
-        try:
-            return tool.committed([TopicPartition(shop.name, 0)], timeout=TIMEOUT)
-        except KafkaException as exc:
-            if not is_transient_kafka_error(exc.args[0]):
-                raise
-            return []
-
+    retrying = retry_until(threading.Event(), TIMEOUT)
     with group_client(shop) as tool:
-        return eventually(look_up, TIMEOUT)[0].offset
+        return retrying(tool.committed, [TopicPartition(shop.name, 0)], timeout=TIMEOUT)[0].offset
 
 
 def use_consumer(monkeypatch: pytest.MonkeyPatch, consumer_class: type[Consumer]) -> None:
