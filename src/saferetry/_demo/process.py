@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 _LOG_TAIL_LINES = 15
@@ -105,6 +105,7 @@ class Process:
         """Suspend the process within the context. Its connections stay open but get no replies."""
         self._signal(signal.SIGSTOP)
         try:
+            self._wait_until_stopped()
             yield
         finally:
             self._signal(signal.SIGCONT)
@@ -124,6 +125,14 @@ class Process:
     def _signal(self, number: signal.Signals) -> None:
         if self._popen is not None:
             self._popen.send_signal(number)
+
+    def _wait_until_stopped(self) -> None:
+        """Wait for the last thread to stop: until then, the process can still answer a request."""
+        if self._popen is None or not hasattr(os, "waitid"):  # macOS has it from Python 3.13
+            return
+        # WNOWAIT leaves an exit status for `Popen`, which may also have collected it already.
+        with suppress(ChildProcessError):
+            os.waitid(os.P_PID, self._popen.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def _run(self, started: Future[subprocess.Popen[bytes]]) -> None:
         command = list(self._command)
