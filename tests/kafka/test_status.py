@@ -2,18 +2,44 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 from confluent_kafka import Consumer
 
 from saferetry import events
+from saferetry._demo.process import Process
 from saferetry.errors import ConfigurationError, SafeRetryError
 from tests.kafka.group import TIMEOUT, group_client, use_consumer
 from tests.kafka.shop import GROUP_PROTOCOLS, Shop
 from tests.support import Mongod, eventually
 from tests.support.broker import Broker
+
+STUCK_MEMBER = """
+import signal, sys
+from confluent_kafka import Consumer
+address, name = sys.argv[1:]
+strategy = {"partition.assignment.strategy": "cooperative-sticky"}
+member = Consumer({"bootstrap.servers": address, "group.id": name, **strategy})
+member.subscribe([name], on_assign=lambda *_: None)
+signal.pause()
+"""
+
+
+@pytest.fixture
+def stuck_member(shop: Shop, tmp_path: Path) -> Iterator[None]:
+    """A member that never polls for its assignment, so the group waits five minutes for it.
+
+    It runs in a process of its own, because closing it in that state can deadlock.
+    """
+    command = [sys.executable, "-c", STUCK_MEMBER, shop.kafka.address, shop.name]
+    member = Process(command, tmp_path / "member.log")
+    member.start()
+    yield
+    member.kill()
 
 
 @pytest.fixture
@@ -82,27 +108,25 @@ def test_spare_member_is_ready(shop: Shop, protocol: str) -> None:
 
 
 @pytest.mark.apache_kafka
+@pytest.mark.usefixtures("stuck_member")
 def test_endless_rebalance_fails_the_liveness_probe(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, kinds: list[str]
 ) -> None:
     monkeypatch.setattr("saferetry._kafka.membership._REBALANCE_GRACE", 1.0)
     app = shop.app()
     shop.add_insert_handler(app)
-    with group_client(shop, **{"partition.assignment.strategy": "cooperative-sticky"}) as member:
-        # It joins but never polls for its assignment, so the group waits five minutes for it.
-        member.subscribe([shop.name], on_assign=lambda *_: None)
-        admin = shop.kafka.admin
-        eventually(
-            lambda: any(
-                group.group_id == shop.name and group.state.name == "STABLE"
-                for group in admin.list_consumer_groups().result(TIMEOUT).valid
-            ),
-            TIMEOUT,
-        )
-        with shop.running(app, **{"max.poll.interval.ms": 3_000}):
-            eventually(lambda: not app.status().live, TIMEOUT)
-            assert "rebalance" in str(app.status().problems)
-            assert "unready" in kinds
+    admin = shop.kafka.admin
+    eventually(
+        lambda: any(
+            group.group_id == shop.name and group.state.name == "STABLE"
+            for group in admin.list_consumer_groups().result(TIMEOUT).valid
+        ),
+        TIMEOUT,
+    )
+    with shop.running(app, **{"max.poll.interval.ms": 3_000}):
+        eventually(lambda: not app.status().live, TIMEOUT)
+        assert "rebalance" in str(app.status().problems)
+        assert "unready" in kinds
 
 
 @pytest.mark.apache_kafka
