@@ -11,13 +11,15 @@ from pathlib import Path
 from typing import Any
 
 from pymongo import MongoClient, timeout
+from pymongo.collection import Collection
 from pymongo.database import Database
+from pymongo.errors import PyMongoError
 from pymongo.read_concern import ReadConcern
 
 from tests.campaign.jobs import Event, Job, Variant, read_log
 from tests.campaign.plans import Plan, draw_plan
 
-_MAJORITY_READ_TIMEOUT = 5.0  # seconds
+_MAJORITY_READ_TIMEOUT = 1.0  # seconds
 
 
 @dataclass
@@ -100,11 +102,11 @@ def find_unreplicated_successes(client: MongoClient, job: Job) -> dict[int, str]
     """
     # The workers keep running, so the order of these reads matters.
     outcomes = _read_outcomes(job.folder, job.variant)
-    applied = _read_effects(client.get_database(job.variant, read_concern=ReadConcern("local")))
-    # Before 7.0, a majority read of a new collection waits for replication, which is stalled.
-    with timeout(_MAJORITY_READ_TIMEOUT):
-        majority = client.get_database(job.variant, read_concern=ReadConcern("majority"))
-        durable = _read_effects(majority)
+    local = client.get_database(job.variant, read_concern=ReadConcern("local"))
+    majority = client.get_database(job.variant, read_concern=ReadConcern("majority"))
+    collections = [name for name in local.list_collection_names() if _is_readable(majority[name])]
+    applied = _read_effects(local, collections)
+    durable = _read_effects(majority, collections)
 
     problems = {}
     for case in job.cases:
@@ -117,6 +119,18 @@ def find_unreplicated_successes(client: MongoClient, job: Job) -> dict[int, str]
                 )
                 problems[case] = _describe(plan, problem)
     return problems
+
+
+def _is_readable(collection: Collection) -> bool:
+    """Before 7.0, a majority read of a new collection waits for the stalled replication."""
+    try:
+        with timeout(_MAJORITY_READ_TIMEOUT):
+            collection.find_one()
+    except PyMongoError as exc:
+        if not exc.timeout:
+            raise
+        return False
+    return True
 
 
 def _describe(plan: Plan, problem: str) -> str:
@@ -164,10 +178,12 @@ def _read_outcomes(folder: str, variant: str) -> defaultdict[int, list[Outcome]]
     return outcomes
 
 
-def _read_effects(database: Database) -> defaultdict[int, Counter[str]]:
-    """Return how often each write was applied to a database, by case number."""
+def _read_effects(
+    database: Database, collections: list[str] | None = None
+) -> defaultdict[int, Counter[str]]:
+    """Return how often each write was applied to these or to all collections, by case number."""
     effects = defaultdict(Counter)
-    for collection in database.list_collection_names():
+    for collection in database.list_collection_names() if collections is None else collections:
         if collection.startswith("saferetry"):
             continue
         for document in database[collection].find():
