@@ -31,6 +31,8 @@ async def test_a_cancelled_write_is_not_applied_later(service, admin):
     with hold_inserts(admin, service.db.c.full_name), saferetry.record():
         write = asyncio.create_task(service.insert("cancelled"))
         await asyncio.to_thread(until_held, service, admin)
+        # On Python 3.11, PyMongo swallows a cancellation that arrives as a send completes.
+        await asyncio.sleep(0.01)
         write.cancel()
         with pytest.raises(asyncio.CancelledError):
             await write
