@@ -43,9 +43,17 @@ def admin(mongod: Mongod) -> Iterator[RawClient]:
 @pytest.fixture
 def database_name(admin: RawClient) -> Iterator[str]:
     """A unique database name on `mongod`. The database is dropped after the test."""
+    _drop_sessionless_connections(admin)
     name = random_name("test")
     yield name
     admin.drop_database(name)
+
+
+def _drop_sessionless_connections(client: RawClient) -> None:
+    """PyMongo refuses sessions on a connection that it opened while the member was not readable."""
+    for server in client._topology._servers.copy().values():
+        if not all(connection.supports_sessions for connection in server.pool.conns.copy()):
+            server.pool.reset_without_pause()
 
 
 @pytest.fixture

@@ -126,6 +126,7 @@ def test_rest_of_a_batch_is_processed_when_a_concurrent_consumer_took_its_first_
                 pool.submit(process_first_message, database).result()
 
     shop.consume(app)
+    assert shop.db.by_competitor.count_documents({}) == 1
     assert shop.effects == [str(number) for number in range(1, 10)]
 
 
