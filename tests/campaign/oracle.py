@@ -19,7 +19,8 @@ from pymongo.read_concern import ReadConcern
 from tests.campaign.jobs import Event, Job, Variant, read_log
 from tests.campaign.plans import Plan, draw_plan
 
-_MAJORITY_READ_TIMEOUT = 1.0  # seconds
+_MAJORITY_READ_TIMEOUT = 5.0  # seconds
+_PROBE_TIMEOUT = 1.0  # seconds
 
 
 @dataclass
@@ -104,9 +105,12 @@ def find_unreplicated_successes(client: MongoClient, job: Job) -> dict[int, str]
     outcomes = _read_outcomes(job.folder, job.variant)
     local = client.get_database(job.variant, read_concern=ReadConcern("local"))
     majority = client.get_database(job.variant, read_concern=ReadConcern("majority"))
-    collections = [name for name in local.list_collection_names() if _is_readable(majority[name])]
+    collections = local.list_collection_names()
+    if client.server_info()["versionArray"][0] < 7:
+        collections = [name for name in collections if _is_readable(majority[name])]
     applied = _read_effects(local, collections)
-    durable = _read_effects(majority, collections)
+    with timeout(_MAJORITY_READ_TIMEOUT):
+        durable = _read_effects(majority, collections)
 
     problems = {}
     for case in job.cases:
@@ -124,7 +128,7 @@ def find_unreplicated_successes(client: MongoClient, job: Job) -> dict[int, str]
 def _is_readable(collection: Collection) -> bool:
     """Before 7.0, a majority read of a new collection waits for the stalled replication."""
     try:
-        with timeout(_MAJORITY_READ_TIMEOUT):
+        with timeout(_PROBE_TIMEOUT):
             collection.find_one()
     except PyMongoError as exc:
         if not exc.timeout:
