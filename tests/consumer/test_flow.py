@@ -8,6 +8,7 @@ import pytest
 from confluent_kafka import Message
 
 from saferetry._consumer.offsets.store import OffsetStore
+from saferetry._consumer.polling.consumer import GroupConsumer
 from saferetry._consumer.polling.fetcher import Fetcher
 from saferetry._consumer.polling.flow import FlowControl
 from saferetry._consumer.processing.buffer import MessageBuffer
@@ -59,6 +60,21 @@ class Simulation:
                 return
         pytest.fail(f"stuck at {self.processed}")
 
+    def deliver(self, *places):
+        """Buffer one poll's messages, each given as its partition, offset and leader epoch."""
+        for fetcher in self._flow.choose_to_resume(self.fetchers):
+            fetcher.start()
+        consumer = SimpleNamespace(
+            _watch=SimpleNamespace(confirmed=lambda: SimpleNamespace(topics={"topic"})),
+            _fetchers={fetcher.topic_partition: fetcher for fetcher in self.fetchers},
+            _flow=self._flow,
+        )
+        messages = [
+            Message(topic="topic", partition=number, offset=offset, leader_epoch=epoch, value=b"x")
+            for number, offset, epoch in places
+        ]
+        GroupConsumer._buffer(consumer, messages)
+
     def _fetcher(self, number):
         partition = SimpleNamespace(
             store=OffsetStore(None, "", "app", "topic", "", number),
@@ -76,11 +92,10 @@ class Simulation:
         self._active.append(number)
         fetcher, start = self.fetchers[number], self._positions[number]
         self._positions[number] = min(start + FETCH, self._ends[number])
-        for offset in range(start, self._positions[number]):
-            self.downloaded += 1
-            if fetcher.is_fetching:
-                fetcher.on_message(Message(offset=offset, value=b"x"))
-                self._flow.on_received(fetcher)
+        offsets = range(start, self._positions[number])
+        self.downloaded += len(offsets)
+        fetcher.on_messages([Message(offset=offset, value=b"x") for offset in offsets])
+        self._flow.on_received(fetcher)
 
     def _process(self, count):
         for _ in self.fetchers:
@@ -127,6 +142,23 @@ def test_short_backlog_does_not_wait_for_long_ones(simulate):
     simulation = simulate([100_000] * 50 + [100])
     simulation.run(10, until=lambda: simulation.processed[-1] == 100)
     assert sum(simulation.processed) < 2 * POOL
+
+
+def test_each_message_of_a_mixed_poll_keeps_its_partition_and_epoch(simulate):
+    simulation = simulate([10, 10])
+    simulation.deliver((0, 0, 3), (0, 1, 3), (0, 2, 4), (1, 0, 4), (0, 3, 4), (0, 5, 4))
+    first, second = (fetcher.partition for fetcher in simulation.fetchers)
+    assert [message.offset() for message in first.buffer.peek(10)] == [0, 1, 2, 3, 5]
+    assert [first.store.epochs.epoch_at(after) for after in (1, 2, 3, 4, 6)] == [3, 3, 4, 4, 4]
+    assert len(second.buffer) == 1
+
+
+def test_messages_without_room_are_fetched_again(simulate):
+    simulation = simulate([2 * POOL])
+    simulation.deliver(*[(0, offset, 1) for offset in range(POOL + 10)])
+    assert len(simulation.fetchers[0].partition.buffer) == POOL
+    simulation.run(100, until=lambda: simulation.processed == [2 * POOL])
+    assert simulation.downloaded == POOL
 
 
 @pytest.mark.apache_kafka

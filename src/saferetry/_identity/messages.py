@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from saferetry._driver.topology import namespace_of
-from saferetry._values.models import is_instance
 from saferetry._values.serialization import SCALAR_TYPES
 
 _PLAIN_TYPES = SCALAR_TYPES | {dict, list, tuple}
@@ -96,7 +95,7 @@ class MessageSnapshot:
             message.set_value(self._value)
         elif not callable(message.value) and message.value is not self._value:
             message.value = self._value
-        if is_instance(message, "confluent_kafka", "Message"):
+        if hasattr(message, "set_topic"):  # only confluent-kafka's
             message.set_key(self._key)
             message.set_topic(self._topic)
             message.set_headers(list(self._headers) or None)  # `headers()` returns this very list

@@ -54,18 +54,19 @@ class MemoryConsumer:
         store = OffsetStore(self._collection, _ID, self._app, self._topic.name, _ID, number)
         self._run_steps(store.load())
         partition = _EagerPartition(self._topic, store, self._records.client, self._run_steps, self)
-        for offset, message in enumerate(log, store.next_offset or 0):
-            partition.buffer.append(
-                make_message(
-                    message.value(),
-                    key=message.key(),
-                    headers=message.headers(),
-                    topic=self._topic.name,
-                    partition=number,
-                    offset=offset,
-                    timestamp=message.timestamp()[1],
-                )
+        consumed = [
+            make_message(
+                message.value(),
+                key=message.key(),
+                headers=message.headers(),
+                topic=self._topic.name,
+                partition=number,
+                offset=offset,
+                timestamp=message.timestamp()[1],
             )
+            for offset, message in enumerate(log, store.next_offset or 0)
+        ]
+        partition.buffer.extend(consumed)
         partition.drain()
 
 

@@ -9,7 +9,7 @@ import contextlib
 import logging
 import threading
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import groupby, islice
 
 from confluent_kafka import (
     Consumer,
@@ -229,7 +229,9 @@ class GroupConsumer:
 
     def _buffer(self, messages: list[Message]) -> None:
         confirmed_topics = self._watch.confirmed().topics
-        for message in messages:
+        for _, run in groupby(messages, _run_of):
+            consecutive = list(run)
+            message = consecutive[0]
             error = message.error()
             if error is not None and error.code() != KafkaError._PARTITION_EOF:
                 self._handle_error(message, error)
@@ -240,7 +242,7 @@ class GroupConsumer:
             if message.topic() not in confirmed_topics:
                 fetcher.suspend()
             elif error is None:
-                fetcher.on_message(message)
+                fetcher.on_messages(consecutive)
             else:
                 fetcher.on_end_of_log(offset_of(message))
             self._flow.on_received(fetcher)
@@ -455,6 +457,13 @@ class GroupConsumer:
                     with contextlib.suppress(OffsetMovedError):
                         partition.flush_offset()
         return [partition.store for partition in partitions]
+
+
+def _run_of(message: Message) -> object:
+    """Return what the messages that are buffered together share. An error or event stands alone."""
+    if message.error() is not None:
+        return object()
+    return message.topic(), message.partition(), message.leader_epoch()
 
 
 def _in_flight(partitions: dict[TopicPartition, Partition]) -> dict[TopicPartition, Partition]:

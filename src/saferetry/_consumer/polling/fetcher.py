@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import math
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -154,15 +155,18 @@ class Fetcher:
         self._move_to_stored_offset()
         self.partition.finish_rewind()
 
-    def on_message(self, message: Message) -> None:
-        """Buffer a polled message, or suspend fetching if there is no room for it."""
-        position = LogPosition(offset_of(message) + 1, _known(message.leader_epoch()))
-        if self._replaces_processed_message(position):
-            self.reject(Rejection(None, diverges_at=offset_of(message)))
-        elif self._pool.admit(self.partition.buffer, message):
-            self._advance(position)
-            self.partition.buffer.append(message)
-        else:
+    def on_messages(self, messages: Sequence[Message]) -> None:
+        """Buffer polled messages of one leader epoch, and suspend fetching if not all have room."""
+        first = _position_after(messages[0])
+        if self._replaces_processed_message(first):
+            self.reject(Rejection(None, diverges_at=offset_of(messages[0])))
+            return
+        admitted = messages[: self._pool.admit(self.partition.buffer, messages)]
+        if admitted:
+            self._advance(first)  # so that the epoch is known for the whole range
+            self._advance(_position_after(admitted[-1]))
+            self.partition.buffer.extend(admitted)
+        if len(admitted) < len(messages):
             self.suspend()
 
     def on_end_of_log(self, end: int) -> None:
@@ -261,6 +265,10 @@ class Fetcher:
             "different cluster. Their writes remain in MongoDB. To process the messages that take "
             f"their place, use {command}"
         )
+
+
+def _position_after(message: Message) -> LogPosition:
+    return LogPosition(offset_of(message) + 1, _known(message.leader_epoch()))
 
 
 def _known(epoch: int | None) -> int | None:

@@ -181,9 +181,8 @@ class MessageBatch:
             argument = delivery.argument
             if isinstance(argument, list):
                 argument = argument.copy()  # a retry needs the messages that the handler removes
-            self._snapshots += (
-                MessageSnapshot(each, headers_of(each)) for each in delivery.messages
-            )
+            for message in delivery.messages:
+                self._snapshots.append(MessageSnapshot(message, headers_of(message)))
             with self.spans.start(delivery.messages):
                 result = yield from call_handler(partial(self._function, argument))
             # Another decorator can hide the kind of function from the check in `@app.topic`.

@@ -56,10 +56,10 @@ class MessageBuffer:
         count = min(limit, len(self._messages))
         return [self._messages[index] for index in range(count)]
 
-    def append(self, message: Message) -> None:
-        """Add a polled message."""
-        self._bytes_added += len(message)
-        self._messages.append(message)
+    def extend(self, messages: Sequence[Message]) -> None:
+        """Add polled messages."""
+        self._bytes_added += sum(map(len, messages))
+        self._messages.extend(messages)
 
     def remove_first(self) -> None:
         """Discard the oldest message."""
@@ -115,13 +115,19 @@ class BufferPool:
         """The number of messages that every partition could fetch without crowding the pool."""
         return _REFILL_AT * _POOL_MESSAGES / max(1, self._buffer_count)
 
-    def admit(self, buffer: MessageBuffer, message: Message) -> bool:
-        """Count a message unless the buffer has used up its share, as an empty one never has."""
-        if not self._is_within_share(1.0, buffer):
-            return False
-        self._messages += 1
-        self._bytes += len(message)
-        return True
+    def admit(self, buffer: MessageBuffer, messages: Sequence[Message]) -> int:
+        """Count messages until the buffer would have used up its share, and return how many.
+
+        An empty buffer always gets one.
+        """
+        length, size = len(buffer), buffer.size
+        for admitted, message in enumerate(messages):
+            if not self._is_within_share(1.0, length + admitted, size):
+                return admitted
+            size += len(message)
+            self._messages += 1
+            self._bytes += len(message)
+        return len(messages)
 
     def is_full(self, buffer: MessageBuffer) -> bool:
         """Return whether a buffer should fetch no more, although it takes what has been fetched."""
@@ -130,17 +136,18 @@ class BufferPool:
     def needs_refill(self, buffer: MessageBuffer) -> bool:
         """Return whether a buffer has enough room to be worth a fetch."""
         is_low = len(buffer) < _MAX_MESSAGES / 2 and buffer.size < _MAX_BYTES / 2
-        return is_low and self._is_within_share(0.5, buffer)
+        return is_low and self._is_within_share(0.5, len(buffer), buffer.size)
 
     @property
     def _moving_part(self) -> float:
         messages = self._messages - self._stalled_messages
         return _part_of_pool(messages, self._bytes - self._stalled_bytes)
 
-    def _is_within_share(self, utilization: float, buffer: MessageBuffer) -> bool:
-        messages = min(self._messages, len(buffer) * self._buffer_count)
-        size = min(self._bytes, buffer.size * self._buffer_count)
-        return messages < utilization * _POOL_MESSAGES and size < utilization * _POOL_BYTES
+    def _is_within_share(self, utilization: float, length: int, size: int) -> bool:
+        """Return whether each limit is met by the pool, or would be if all buffers were alike."""
+        max_messages, max_bytes = utilization * _POOL_MESSAGES, utilization * _POOL_BYTES
+        has_messages = self._messages < max_messages or length * self._buffer_count < max_messages
+        return has_messages and (self._bytes < max_bytes or size * self._buffer_count < max_bytes)
 
 
 def _part_of_pool(messages: int, size: int) -> float:
