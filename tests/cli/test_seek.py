@@ -41,28 +41,39 @@ def test_consumer_reprocesses_from_the_requested_offset(shop, mongod, start, fir
 
 
 @pytest.mark.parametrize(
-    ("request_name", "code"),
+    ("request_name", "code", "concerns_partition"),
     [
-        ("committed", KafkaError.NOT_COORDINATOR),
-        ("get_watermark_offsets", KafkaError.NOT_LEADER_FOR_PARTITION),
+        ("committed", KafkaError.NOT_COORDINATOR, False),
+        ("committed", KafkaError.UNSTABLE_OFFSET_COMMIT, True),
+        ("get_watermark_offsets", KafkaError.NOT_LEADER_FOR_PARTITION, False),
+        ("offsets_for_times", KafkaError.NOT_LEADER_FOR_PARTITION, False),
+        ("offsets_for_times", KafkaError.LEADER_NOT_AVAILABLE, True),
     ],
 )
-def test_a_coordinator_or_leader_that_is_moving_is_awaited(shop, monkeypatch, request_name, code):
-    errors = [KafkaException(KafkaError(code))]
+def test_a_coordinator_or_leader_that_is_moving_is_awaited(
+    shop, cli, monkeypatch, request_name, code, concerns_partition
+):
+    produce(shop, b"order")
+    app = shop.app()
+    shop.add_insert_handler(app)
+    errors = [KafkaError(code)]
     offsets_client = clients.offsets_client
 
     def client_with_error(*arguments):
         consumer = offsets_client(*arguments)
 
         def request(*args, **kwargs):
+            if errors and concerns_partition:
+                return [mock.Mock(error=errors.pop())]
             if errors:
-                raise errors.pop()
+                raise KafkaException(errors.pop())
             return getattr(consumer, request_name)(*args, **kwargs)
 
         return mock.Mock(wraps=consumer, **{request_name: request})
 
     monkeypatch.setattr(clients, "offsets_client", client_with_error)
-    assert store_offset(shop, 0).partition == 0
+    result = cli(app, "seek", shop.name, "--from", "1h", "--yes")
+    assert "now continues at offset 0." in result.output
     assert errors == []
 
 

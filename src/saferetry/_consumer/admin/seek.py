@@ -93,12 +93,7 @@ def positions(
         collection = offsets_collection(client, database)
         offsets = TopicOffsets(collection, app, topic, describe_cluster(kafka, [topic]))
         run_steps(offsets.load())
-        for committed in _ask(partial(consumer.committed, partitions, timeout=REQUEST_TIMEOUT)):
-            if committed.error is not None:
-                raise SafeRetryError(
-                    f"Kafka gave no offset for {topic}/{committed.partition} "
-                    f"({committed.error.str()}): try again"
-                )
+        for committed in _ask_about(partitions, consumer.committed):
             store = run_steps(offsets.open(committed.partition))
             watermarks = partial(consumer.get_watermark_offsets, committed, timeout=REQUEST_TIMEOUT)
             earliest, end = _ask(watermarks)
@@ -113,6 +108,21 @@ def positions(
 def _ask(request: Callable[[], T]) -> T:
     """Repeat a request while the group's coordinator or the partition's leader is moving."""
     return retry(request, backoff.OFFSET_LOOKUP, is_broker_unavailable, timeout=REQUEST_TIMEOUT)
+
+
+def _ask_about(
+    partitions: list[TopicPartition], look_up: Callable[..., list[TopicPartition]]
+) -> list[TopicPartition]:
+    """Return an answer for each partition. The error of one counts as that of the request."""
+
+    def request() -> list[TopicPartition]:
+        answers = look_up(partitions, timeout=REQUEST_TIMEOUT)
+        for answer in answers:
+            if answer.error is not None:
+                raise KafkaException(answer.error)
+        return answers
+
+    return _ask(request)
 
 
 def resolve_targets(
@@ -139,9 +149,7 @@ def resolve_targets(
     targets = {}
     try:
         with closing(clients.offsets_client(kafka, store.app)) as consumer:
-            for answer in consumer.offsets_for_times(query, timeout=REQUEST_TIMEOUT):
-                if answer.error is not None:
-                    raise KafkaException(answer.error)
+            for answer in _ask_about(query, consumer.offsets_for_times):
                 position = by_number[answer.partition]
                 is_found = answer.offset >= 0
                 targets[position] = answer.offset if is_found else _true_end(position, kafka)
