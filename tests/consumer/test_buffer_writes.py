@@ -15,6 +15,7 @@ from pymongo.errors import DuplicateKeyError, PyMongoError
 from pymongo.results import UpdateResult
 
 from saferetry import App, outside_transaction
+from saferetry._driver import held_writes
 from saferetry._transaction import buffering
 from saferetry.errors import ConfigurationError, TransactionUsageError
 from saferetry.testing import MockClient, feed, feed_async
@@ -415,15 +416,18 @@ async def test_a_replay_keeps_the_id_of_an_upserted_document(service):
 
 
 @sync_only
-async def test_another_librarys_patch_is_not_skipped(service, monkeypatch):
+async def test_another_librarys_patch_is_not_skipped(service, monkeypatch, caplog):
     original = pymongo.collection.Collection.insert_one
 
     def with_tenant(collection, document, **options):
         return original(collection, {**document, "tenant": 7}, **options)
 
     monkeypatch.setattr(pymongo.collection.Collection, "insert_one", with_tenant)
+    monkeypatch.setattr(held_writes, "_examined", held_writes._examined - {"Collection.insert_one"})
     await consume(service, service.insert)
     assert service.stored("tenant") == [7, 7, 7]
+    held_writes.install_holding()  # as for a further partition
+    assert caplog.text.count("does not hold the writes of Collection.insert_one") == 1
 
 
 def test_the_in_memory_client_stores_the_same():

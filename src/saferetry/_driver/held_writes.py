@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import logging
+import threading
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -36,6 +38,11 @@ _Statement: TypeAlias = dict[str, Any]
 _Method: TypeAlias = Callable[..., Any]
 
 _KEYWORDS = {"upsert": "upsert", "collation": "collation", "arrayFilters": "array_filters"}
+
+_install_lock = threading.Lock()
+_examined: set[str] = set()  # the methods that have been patched, or reported as left out
+
+_log = logging.getLogger("saferetry")
 
 
 class WriteHolder:
@@ -220,11 +227,27 @@ def install_holding() -> None:
 
     Holding a write would skip what another library has added to its method.
     """
-    for owner, patched in ((Collection, _patched), (AsyncCollection, _patched_async)):
-        for name in _METHODS:
-            method = vars(owner)[name]
-            if type(method) is FunctionType and method.__globals__["__name__"] == owner.__module__:
-                setattr(owner, name, functools.wraps(method)(patched(method)))
+    left_out: list[str] = []
+    with _install_lock:
+        for owner, patched in ((Collection, _patched), (AsyncCollection, _patched_async)):
+            for name in _METHODS:
+                method = vars(owner)[name]
+                full_name = f"{owner.__name__}.{name}"
+                if _is_own_method(method, owner):
+                    setattr(owner, name, functools.wraps(method)(patched(method)))
+                elif full_name not in _examined:
+                    left_out.append(full_name)
+                _examined.add(full_name)
+    if left_out:
+        _log.warning(
+            "buffer_writes does not hold the writes of %s, which another library or the API of "
+            "saferetry 0.1 has patched. They are sent one by one: use batch=True for bulk speed",
+            ", ".join(left_out),
+        )
+
+
+def _is_own_method(method: object, owner: type) -> bool:
+    return type(method) is FunctionType and method.__globals__["__name__"] == owner.__module__
 
 
 def _patched(method: _Method) -> _Method:
