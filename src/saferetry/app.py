@@ -228,8 +228,8 @@ class App:
                 `run`.
             on_failure: called with a `Failure`; its writes replace those of the failed message.
             max_consecutive_failures: how many consecutive failures end `run`; None for no limit.
-            transaction: False for at-least-once processing, for handlers that create collections
-                or indexes.
+            transaction: False for at-least-once processing, for handlers that need what a
+                transaction forbids, such as `db.command` or a time series collection.
 
         Raises:
             ConfigurationError: the function, its annotation or an option is unsuitable.
@@ -237,6 +237,10 @@ class App:
         require(
             isinstance(topic, str) and topic,
             f'write @app.topic("orders"), with one topic\'s name, not {topic!r}',
+        )
+        require(
+            isinstance(buffer_writes, bool),
+            f"{topic}: buffer_writes must be True or False, not {buffer_writes!r}",
         )
         default_size = _DEFAULT_BATCH_SIZE if batch or buffer_writes else 1
         batch_size = default_size if max_batch_size is None else max_batch_size
@@ -273,10 +277,15 @@ class App:
                 dead_letters is None or on_failure is None,
                 f"{handler.origin}: failed messages go to dead_letters or to on_failure, not both",
             )
-            needs_transaction = on_failure is not None or (batch_size > 1 and not batch)
             require(
-                transaction or not needs_transaction,
-                f"{handler.origin}: on_failure and max_batch_size need a transaction",
+                transaction or on_failure is None,
+                f"{handler.origin}: the writes of on_failure need a transaction: use dead_letters, "
+                "or remove transaction=False",
+            )
+            require(
+                transaction or batch or batch_size == 1,
+                f"{handler.origin}: batches of single messages need a transaction: with "
+                "transaction=False, add batch=True or remove max_batch_size",
             )
             decoder = decoder_for(topic, handler, value, batch=batch)
             takes_values = decoder is not None and decoder.passing is not Passing.MESSAGE

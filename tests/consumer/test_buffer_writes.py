@@ -211,6 +211,19 @@ async def test_a_handler_that_keeps_spoiling_batches_stops_paying(service, caplo
     assert caplog.text.count("gains little from buffer_writes") == 1
 
 
+@pytest.mark.parametrize("read_every", [1, 10])
+async def test_a_handler_whose_reads_undo_the_gain_is_told_so(service, caplog, read_every):
+    async def work(offset):
+        await service.insert(offset)
+        if offset % read_every == 0:
+            await done(service.db.c.find_one(offset))
+
+    await consume(service, work, 200, max_batch_size=50)
+    warnings = [text for text in caplog.messages if "gains little from buffer_writes" in text]
+    assert len(warnings) == (1 if read_every == 1 else 0)
+    assert all("202 operations took 202 round trips" in text for text in warnings)
+
+
 @sync_only
 async def test_overload_causes_no_immediate_rerun(service, admin, monkeypatch):
     pauses = []
@@ -445,3 +458,13 @@ def test_the_in_memory_client_stores_the_same():
 def test_buffering_needs_a_transaction():
     with pytest.raises(ConfigurationError, match="buffer_writes needs a transaction"):
         App("shop").topic("t", buffer_writes=True, transaction=False)
+
+
+def test_a_string_does_not_turn_buffering_on():
+    with pytest.raises(ConfigurationError, match="must be True or False, not 'false'"):
+        App("shop").topic("t", buffer_writes="false")
+
+
+def test_a_batch_size_without_a_transaction_names_the_remedy():
+    with pytest.raises(ConfigurationError, match="add batch=True or remove max_batch_size"):
+        App("shop").topic("t", max_batch_size=10, transaction=False)(lambda _message: None)

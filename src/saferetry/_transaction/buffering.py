@@ -40,6 +40,10 @@ _SLOW_FLUSH = 0.5  # seconds
 _MIN_WRITES = 10
 
 
+class BufferingAbandonedError(InvalidOperation):
+    """Names, in an event, that the handler did what its held writes could not wait for."""
+
+
 class FlushLimit:
     """How many writes a partition may hold: as many as the server executes promptly.
 
@@ -64,6 +68,8 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
 
     Attributes:
         unconfirmed: how many writes have returned to the handler that the server has not accepted.
+        operations: how many operations have been held or executed, without the held ones' bulks.
+        statements: how many have been executed, with those bulks.
     """
 
     def __init__(
@@ -76,6 +82,8 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
     ) -> None:
         super().__init__(client, label, budget, is_completed_elsewhere)
         self.unconfirmed = 0
+        self.operations = 0
+        self.statements = 0
         self._limit = limit
         self._held: dict[str, list[HeldWrite]] = {}  # by namespace
         self._held_bytes = 0
@@ -124,6 +132,7 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
             if self._held_bytes + size > _MAX_BYTES:
                 return False
             self.unconfirmed += 1
+            self.operations += 1
             self._allowance -= 1
             self._held_bytes += size
             self._held.setdefault(write.collection.full_name, []).append(write)
@@ -156,7 +165,7 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
         """Rule out the commit, so that the handler runs again without buffering."""
         with self._turn_lock:
             self.unconfirmed += 1  # for good, even if another task is sending the write
-        self.lifecycle.doom(InvalidOperation(reason), retry=True)
+        self.lifecycle.doom(BufferingAbandonedError(reason), retry=True)
 
     # What held writes change for the rest of the transaction
 
@@ -182,11 +191,14 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
     def execute(self, operation: Operation) -> Steps[Any]:
         """Run an operation as a statement, after the held writes."""
         if operation.name in TRANSACTION_ENDS or operation.is_part_of_bulk:
-            pass
-        elif self._flusher == current_caller():
+            return (yield from super().execute(operation))
+        self.statements += 1
+        if self._flusher == current_caller():
             if operation.bulk is not None:
                 operation.bulk.detach(_unchanged, _unchanged)  # these are private copies already
-        elif self.unconfirmed or self._flush_lock.is_busy:
+            return (yield from super().execute(operation))
+        self.operations += 1
+        if self.unconfirmed or self._flush_lock.is_busy:
             self._deferred.add(operation)  # so that `join` waits for it
             try:
                 yield from self._flush()

@@ -26,6 +26,13 @@ from saferetry.errors import SafeRetryError
 # and halves with each buffered commit.
 _MAX_PENALTY = 256
 _WARN_AT_PENALTY = 16
+# The gain is judged over this many operations of batches that had enough messages to show one.
+_SAMPLE_OPERATIONS = 200
+_SAMPLE_BATCH_SIZE = 10
+_MIN_SAVING = 0.25  # of the round trips
+
+# One warning is enough for each app and handler, however many partitions it has.
+_reported: set[tuple[str, str]] = set()
 
 _log = logging.getLogger("saferetry")
 
@@ -79,7 +86,7 @@ class BufferedAttempts:
         self._limit = FlushLimit()
         self._penalty = 1
         self._unbuffered_attempts = 0  # that are still to come
-        self._has_warned = False
+        self._operations = self._statements = 0  # of the current sample
         if self._can_buffer:
             install_holding()
 
@@ -94,6 +101,7 @@ class BufferedAttempts:
         outcome = yield from attempt.run()
         if isinstance(outcome, Committed):
             self._penalty = max(1, self._penalty // 2)
+            self._judge_gain(batch, attempt.transaction)
             return outcome
         if not attempt.transaction.unconfirmed:
             return outcome
@@ -101,20 +109,38 @@ class BufferedAttempts:
         self._penalty = min(2 * self._penalty, _MAX_PENALTY)
         if _must_not_rerun_now(outcome):
             return outcome
-        self._warn_if_futile(batch.identity.handler, outcome.error)
+        if self._unbuffered_attempts >= _WARN_AT_PENALTY:
+            _warn_of_little_gain(
+                batch.identity,
+                "its batches keep running again without buffering, last after "
+                f"{error_name(outcome.error)}. Use an upsert instead of catching a duplicate key, "
+                "and in an async handler do not read the results of updates and deletes",
+            )
         batch.attempts -= 1  # `on_failure` may store the number
         return Unbuffer(outcome.error)
 
-    def _warn_if_futile(self, handler: str, error: BaseException) -> None:
-        if self._unbuffered_attempts >= _WARN_AT_PENALTY and not self._has_warned:
-            self._has_warned = True
-            _log.warning(
-                "%s gains little from buffer_writes: its batches keep running again without "
-                "buffering, last after %s. Use an upsert instead of catching a duplicate key, and "
-                "in an async handler do not read the results of updates and deletes",
-                handler,
-                error_name(error),
+    def _judge_gain(self, batch: MessageBatch, transaction: BufferingTransaction) -> None:
+        """Warn if committed batches take nearly as many round trips as without buffering."""
+        if len(batch.deliveries) < _SAMPLE_BATCH_SIZE:
+            return
+        self._operations += transaction.operations
+        self._statements += transaction.statements
+        if self._operations < _SAMPLE_OPERATIONS:
+            return
+        if self._statements > (1 - _MIN_SAVING) * self._operations:
+            _warn_of_little_gain(
+                batch.identity,
+                f"{self._operations} operations took {self._statements} round trips. A read, a "
+                "find_one_and_update or a look at an update's result, also by an ODM, sends the "
+                "held writes first",
             )
+        self._operations = self._statements = 0
+
+
+def _warn_of_little_gain(identity: CallIdentity, reason: str) -> None:
+    if (key := (identity.app, identity.handler)) not in _reported:
+        _reported.add(key)
+        _log.warning("%s gains little from buffer_writes: %s", identity.handler, reason)
 
 
 def _must_not_rerun_now(outcome: Outcome) -> bool:
