@@ -64,7 +64,7 @@ from saferetry.settings import Settings
 
 _register_submodules()
 
-__version__ = "0.3.0"  # `version` and `version_tuple` are PyMongo's
+__version__ = "0.4.0"  # `version` and `version_tuple` are PyMongo's
 
 __all__ = [
     "ASCENDING",
