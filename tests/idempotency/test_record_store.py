@@ -5,11 +5,30 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from bson.codec_options import TypeRegistry
 
-from saferetry import App
+from saferetry import App, outside_transaction
 from tests.support import random_name
 from tests.support.decoders import decoder
 from tests.support.driving import done
 from tests.support.handlers import counting_handler
+
+
+async def test_call_that_only_sees_a_concurrent_calls_writes_gets_its_result(service):
+    late_records = []
+
+    @service.once()
+    async def handle(key: str) -> str | None:
+        if late_records:  # the other call commits after this one's lookup
+            with outside_transaction():
+                service.records.insert_one(late_records.pop())
+        if await done(service.db.c.find_one(key)):
+            return None
+        await service.insert(key)
+        return "created"
+
+    await done(handle("k"))
+    late_records.append(service.records.find_one_and_delete({}))
+    assert await done(handle("k")) == "created"
+    assert service.runs == 2
 
 
 async def test_read_only_call_stores_no_record_and_sends_no_commit(service):
