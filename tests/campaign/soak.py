@@ -120,9 +120,10 @@ def soak(calls: int) -> list[str]:
     third = _SAMPLES // 3
     leaks = []
     for name, allowed in _ALLOWED_GROWTH.items():
-        middle = min(sample[name] for sample in samples[third:-third])
-        last = min(sample[name] for sample in samples[-third:])
-        if last - middle > allowed:
+        middle = [sample[name] for sample in samples[third:-third]]
+        last = [sample[name] for sample in samples[-third:]]
+        # A leak raises both. One sample may be low, after a network error has cleared the pool.
+        if min(last) - min(middle) > allowed and max(last) - max(middle) > allowed:
             leaks.append(name)
     rate = calls / (time.monotonic() - started)
     print(f"{rate:.0f} calls per second; leaks: {', '.join(leaks) or 'none'}")
