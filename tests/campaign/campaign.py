@@ -282,11 +282,19 @@ class Campaign:
             process.send_signal(signal.SIGCONT)
             if time.time() - job.log_path.stat().st_mtime > self._stall_timeout:
                 if job.worker not in KILLABLE_WORKERS or not self.fault_counts["interrupted"]:
-                    raise TimeoutError(f"{job.app_name} is stuck")
+                    raise TimeoutError(_describe_stall(process, job))
                 # An asynchronous exception can leave one of PyMongo's locks held forever. An
                 # operator would restart such a process.
                 process.kill()
                 self.fault_counts["restarted"] += 1
+
+
+def _describe_stall(process: subprocess.Popen[bytes], job: Job) -> str:
+    """End a stuck worker, which prints its threads' stacks, and return its last events."""
+    process.send_signal(signal.SIGUSR1)
+    process.wait()
+    events = "\n".join(job.log_path.read_text().splitlines()[-20:])
+    return f"{job.app_name} is stuck; its stacks are on stderr. Its last events:\n{events}"
 
 
 def _start_worker(job: Job) -> subprocess.Popen[bytes]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ctypes
+import faulthandler
 import json
 import logging
 import os
@@ -269,6 +270,7 @@ def main() -> None:
     # Silence errors from background tasks, and interruptions that arrive after a handler's end.
     logging.disable()
     threading.excepthook = lambda _: None
+    faulthandler.register(signal.SIGUSR1, chain=True)  # the signal then ends the process
     libc = ctypes.CDLL(None)
     # Exit when the campaign's process does.
     libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
