@@ -137,7 +137,9 @@ def test_the_outboxs_loops_read_only_what_they_deliver(app, database, log, is_up
             run(messages.mark(ids[0], "INVALID_RECORD"))
             run(messages.delete(ids))
     assert any("findAndModify" in each["command"] for each in operations)
-    assert excess(operations, "docsExamined", "keysExamined") == []
+    # With an exporter in the process, the run also counts its backlog, which has a test of its own.
+    of_loops = [each for each in operations if "aggregate" not in each["command"]]
+    assert excess(of_loops, "docsExamined", "keysExamined") == []
 
 
 def test_workers_do_without_the_index_that_they_cannot_add(app, database, admin, log, caplog):
