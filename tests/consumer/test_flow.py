@@ -165,14 +165,21 @@ def test_messages_without_room_are_fetched_again(simulate):
 def test_broker_sends_a_backlog_once(shop):
     app = shop.app()
     fetched = []
-    app.topic(shop.name, batch=True)(lambda _messages: None)
+
+    @app.topic(shop.name, batch=True)
+    def handle(_messages):
+        # A handler that kept up with the polling thread would never fill the buffer.
+        eventually(lambda: fetched and fetched[-1] >= 100_000)
+
     for _ in range(2):
         shop.produce(range(50_000))
-    statistics = {
+    settings = {
+        # A start may void one fetch, which by default is four fifths of this backlog.
+        "max.partition.fetch.bytes": 2**18,
         "statistics.interval.ms": 100,
         "stats_cb": lambda text: fetched.append(json.loads(text)["rxmsgs"]),
     }
-    with shop.running(app, **statistics):
+    with shop.running(app, **settings):
         eventually(lambda: shop.stored_offsets == shop.produced, TIMEOUT)
         reports = len(fetched)
         eventually(lambda: len(fetched) > reports + 1)

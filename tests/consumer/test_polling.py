@@ -1,4 +1,4 @@
-"""Polling in bulk. CI repeats these tests with the oldest supported confluent-kafka."""
+"""Assigning and polling. CI repeats these tests with the oldest supported confluent-kafka."""
 
 import time
 
@@ -6,6 +6,7 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from saferetry._consumer.polling.consumer import poll_many
+from saferetry._consumer.polling.fetcher import assign_paused
 from tests.support import eventually
 from tests.support.shop import consumer_settings
 
@@ -33,3 +34,20 @@ def test_a_pause_after_the_end_of_a_partition_skips_no_message(shop):
         consumer.resume([partition])
 
         assert eventually(lambda: poll_many(consumer, 1), TIMEOUT)[0].value() == b"b"
+
+
+def test_nothing_is_fetched_for_a_new_partition_however_slow_the_polling_thread(shop):
+    """The placeholder is the start of the log, which a broker would have to read from disk."""
+
+    class SlowConsumer(Consumer):
+        def incremental_assign(self, partitions):
+            super().incremental_assign(partitions)
+            self.polled = self.poll(2)
+
+    shop.produce("a")
+    with SlowConsumer(consumer_settings(shop.kafka, {"group.id": shop.name})) as consumer:
+        assign_paused(consumer, [TopicPartition(shop.name, 0)])
+        assert consumer.polled is None
+
+        consumer.resume(consumer.assignment())
+        assert eventually(lambda: consumer.poll(1), TIMEOUT).value() == b"a"

@@ -39,10 +39,11 @@ def assign_paused(consumer: Consumer, partitions: list[TopicPartition]) -> None:
     """Take on partitions without fetching from them yet."""
     # The offset is absolute, because the lookup of a logical one could overtake the later seek.
     placeholders = [TopicPartition(each.topic, each.partition, 0) for each in partitions]
+    for placeholder in placeholders:
+        # librdkafka ignores the pause of a partition that it has never been asked about.
+        consumer.get_watermark_offsets(placeholder, cached=True)
     consumer.pause(placeholders)
     consumer.incremental_assign(placeholders)
-    # The first call has no effect on partitions that librdkafka did not know yet.
-    consumer.pause(placeholders)
 
 
 def reassign(consumer: Consumer, partition: TopicPartition) -> None:
@@ -137,6 +138,7 @@ class Fetcher:
         self.is_fetching = self.has_fetched = True
         self._started_from = self._position
         # Unlike `resume`, a seek wakes librdkafka's fetching thread, which saves up to a second.
+        # It voids one fetch if this thread has been held up since the first seek.
         with suppress(KafkaException):
             self._consumer.seek(target)
 
