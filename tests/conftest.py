@@ -12,6 +12,7 @@ import pytest
 from pymongo import MongoClient
 
 from saferetry._base import log_limit
+from saferetry._outbox import backlog
 from tests.support import CommandLog, Mongod, Proxy, random_name
 from tests.support.broker import uses_embedded_broker
 from tests.support.clock import driven_clock
@@ -109,6 +110,12 @@ def reset_warning_limits() -> None:
     """Keep the warnings of earlier tests from demoting those of this one."""
     log_limit.OVERDUE_CALLS.reset()
     log_limit.TRANSIENT_FAILURES.reset()
+
+
+@pytest.fixture(autouse=True)
+def reset_backlog_gauges() -> None:
+    """Keep the exporter of an earlier test from making this one's apps count their backlog."""
+    backlog.gauges.is_exported = False
 
 
 @pytest.hookimpl(tryfirst=True)

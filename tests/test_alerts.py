@@ -26,7 +26,6 @@ ALERTS = re.findall(r"- alert: (\w+)", RULES)
 def samples(monkeypatch):
     """What the exporter yields once every kind of event and gauge has a value."""
     monkeypatch.setattr(events, "_listeners", set())
-    monkeypatch.setattr(backlog.gauges, "is_exported", False)
     waiting = backlog.Backlog(messages=1, calls=1, parked=1, oldest=1.0)
     monkeypatch.setattr(backlog.gauges, "_samples", {"shop": waiting})
     registry = CollectorRegistry()

@@ -23,7 +23,6 @@ __all__ = ["expose"]
 BALLAST = 300  # documents of each kind that no query asks for
 LIMIT = BALLAST // 2  # choosing a plan reads a few of them
 TIMEOUT = 60
-COUNT = {"$group": {"_id": 1, "n": {"$sum": 1}}}  # the last stage of `count_documents`
 PAST = dt.datetime(2000, 1, 1, tzinfo=dt.UTC)
 FUTURE = dt.datetime(2200, 1, 1, tzinfo=dt.UTC)
 
@@ -138,9 +137,7 @@ def test_the_outboxs_loops_read_only_what_they_deliver(app, database, log, is_up
             run(messages.mark(ids[0], "INVALID_RECORD"))
             run(messages.delete(ids))
     assert any("findAndModify" in each["command"] for each in operations)
-    # With an exporter in the process, the run also counts its backlog, which has a test of its own.
-    of_loops = [each for each in operations if COUNT not in each["command"].get("pipeline", ())]
-    assert excess(of_loops, "docsExamined", "keysExamined") == []
+    assert excess(operations, "docsExamined", "keysExamined") == []
 
 
 def test_workers_do_without_the_index_that_they_cannot_add(app, database, admin, log, caplog):

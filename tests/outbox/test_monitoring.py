@@ -22,7 +22,6 @@ OLD = {"$set": {"ts": Timestamp(1, 1)}}
 
 async def test_gauges_show_the_backlog_during_a_run(service, monkeypatch):
     monkeypatch.setattr("saferetry.events._listeners", set())
-    monkeypatch.setattr("saferetry._outbox.backlog.gauges.is_exported", False)
     registry = CollectorRegistry()
     metrics.to_prometheus(registry)
     service.app.after_commit(lambda: None)

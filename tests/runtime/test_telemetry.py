@@ -128,7 +128,6 @@ def test_retry_on_backs_off_further_until_the_message_succeeds(shop, monkeypatch
 
 def test_a_consumer_has_outbox_gauges_before_it_has_published(shop, monkeypatch):
     monkeypatch.setattr("saferetry.events._listeners", set())
-    monkeypatch.setattr("saferetry._outbox.backlog.gauges.is_exported", False)
     monkeypatch.setattr(
         "saferetry._outbox.backlog._SAMPLE_INTERVAL", 3_600
     )  # only the first counts
