@@ -190,20 +190,13 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
 
     def execute(self, operation: Operation) -> Steps[Any]:
         """Run an operation as a statement, after the held writes."""
-        if operation.name in TRANSACTION_ENDS or operation.is_part_of_bulk:
-            return (yield from super().execute(operation))
-        self.statements += 1
-        if self._flusher == current_caller():
-            if operation.bulk is not None:
+        if operation.name not in TRANSACTION_ENDS and not operation.is_part_of_bulk:
+            self.statements += 1
+            if self._flusher != current_caller():
+                self.operations += 1
+                yield from self._flush_before(operation)
+            elif operation.bulk is not None:
                 operation.bulk.detach(_unchanged, _unchanged)  # these are private copies already
-            return (yield from super().execute(operation))
-        self.operations += 1
-        if self.unconfirmed or self._flush_lock.is_busy:
-            self._deferred.add(operation)  # so that `join` waits for it
-            try:
-                yield from self._flush()
-            finally:
-                self._deferred.discard(operation)
         return (yield from super().execute(operation))
 
     def abort(self, *, succeeded: bool = False) -> Steps[None]:
@@ -214,6 +207,14 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
         yield from super().abort(succeeded=succeeded)
 
     # Sending
+
+    def _flush_before(self, operation: Operation) -> Steps[None]:
+        if self.unconfirmed or self._flush_lock.is_busy:
+            self._deferred.add(operation)  # so that `join` waits for it
+            try:
+                yield from self._flush()
+            finally:
+                self._deferred.discard(operation)
 
     def _flush_last(self) -> Steps[None]:
         with self._turn_lock:
