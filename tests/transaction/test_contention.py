@@ -50,10 +50,10 @@ def queued():
 
 
 @contextmanager
-def locked_elsewhere(service):
+def locked_elsewhere(service, name="a"):
     """Lock the document as another process would."""
     with service.plain_db.client.start_session() as session, session.start_transaction():
-        service.plain_db.totals.update_one({"_id": "a"}, {"$set": {"by": 1}}, session=session)
+        service.plain_db.totals.update_one({"_id": name}, {"$set": {"by": 1}}, session=session)
         yield
 
 
@@ -405,8 +405,7 @@ async def test_call_that_waits_for_one_document_does_not_keep_another(
 
     with locked_elsewhere(service):
         calls = [] if is_first_in_queue else await queue_up(service, counting(service), [0])
-        with service.plain_db.client.start_session() as session, session.start_transaction():
-            service.plain_db.totals.update_one({"_id": "b"}, {"$set": {"by": 1}}, session=session)
+        with locked_elsewhere(service, "b"):
             calls += await queue_up(service, both, [1])
         await asyncio.to_thread(eventually, waits_only_for_a)
         for key in range(5):
@@ -414,6 +413,36 @@ async def test_call_that_waits_for_one_document_does_not_keep_another(
         assert not any(call.done() for call in calls)
     await asyncio.gather(*calls)
     assert service.stored("n", "totals") == [len(calls), 6]
+
+
+async def test_oldest_call_gets_both_documents_that_a_younger_one_waits_for(service, monkeypatch):
+    # As after a long contention: the first call is overdue, and the second gives nothing up.
+    monkeypatch.setattr("saferetry._transaction.contention._PATIENCE", 0)
+    monkeypatch.setattr("saferetry._transaction.contention.Contention._patience", math.inf)
+    monkeypatch.setattr("saferetry._transaction.queues._LEASE", math.inf)
+
+    @service.once()
+    async def one_by_one(key):
+        await increment(service, "a")
+        await increment(service, "b")
+
+    @service.once()
+    async def together(key):
+        updates = [UpdateOne({"_id": name}, INCREMENT) for name in "ab"]
+        await done(service.db.totals.bulk_write(updates))
+
+    @service.once()
+    async def only_b(key):
+        await increment(service, "b")
+
+    with locked_elsewhere(service):
+        calls = await queue_up(service, one_by_one, [0])
+        with locked_elsewhere(service, "b"):  # so that the bulk write finds a queue for both
+            [other] = await queue_up(service, only_b, [1])
+            calls.append(await start(service, lambda: together(2), until_queued=4))
+        await other
+    await asyncio.wait_for(asyncio.gather(*calls), PATIENCE)
+    assert (service.runs, service.stored("n", "totals")) == (3, [2, 3])
 
 
 async def test_late_statement_of_a_waiting_call_is_reaped(service, admin, monkeypatch):

@@ -137,7 +137,7 @@ class Contention:
         The caller must hold no locks on the server.
 
         Returns:
-            Whether it had to wait. If not, the documents are locked from elsewhere.
+            Whether it had to wait. If not, a write conflict has come from elsewhere.
         """
         self._has_head_start = False
         if self._holds(documents):

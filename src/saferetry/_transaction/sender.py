@@ -271,7 +271,8 @@ class StatementSender(CommandObserver):
         if self._lifecycle.has_ended:  # this task has outlived the call, which cannot release it
             budget.contention.release(budget)
             return
-        if has_waited:
+        # A write that only the queue has stopped has not met any lock.
+        if has_waited or isinstance(exc, QueuedWriteError):
             return
         blocked_since = budget.contention.blocked_since(started)
         budget.log.on_retry(exc, attempt, blocked_since)
