@@ -11,6 +11,7 @@ waiting, it lets younger calls use the others.
 from __future__ import annotations
 
 import bisect
+import math
 import os
 import threading
 from collections.abc import Hashable, Iterable
@@ -18,7 +19,7 @@ from dataclasses import dataclass, field
 from itertools import count
 from operator import attrgetter
 
-from saferetry._base import clock
+from saferetry._base import backoff, clock
 from saferetry._base.steps import Wakeup
 
 Documents = frozenset[Hashable]
@@ -27,7 +28,10 @@ Documents = frozenset[Hashable]
 # for longer than the server lets it.
 _LEASE = 10.0
 
-_MAX_LEVEL = 11.0  # at which the backoff has reached its maximum
+# At this level the backoff has reached its maximum.
+_MAX_LEVEL = 1 + math.ceil(
+    math.log2(backoff.WRITE_CONFLICT.max / backoff.WRITE_CONFLICT.multiplier)
+)
 _LEVEL_PER_SUCCESS = 0.5  # so the level settles where every second call backs off in vain
 _LEVEL_LIFETIME = 10.0  # seconds
 _MAX_LEVELS = 1_000
