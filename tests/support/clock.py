@@ -39,7 +39,7 @@ class DrivenClock:
 
 @pytest.fixture
 def driven_clock(monkeypatch):
-    """Put all of saferetry on a `DrivenClock`, in every thread."""
+    """Put saferetry's `clock` on a `DrivenClock`, in every thread."""
     driven = DrivenClock()
     for name in ("monotonic", "sleep", "sleep_async"):
         monkeypatch.setattr(clock, name, getattr(driven, name))
