@@ -3,20 +3,30 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Mapping
-from typing import Any
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from typing import Any, TypeAlias
 
 import bson
 from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.decimal128 import Decimal128
 from bson.regex import Regex
 
-from saferetry._driver.bulk import WriteOperation
+from saferetry._driver.bulk import Namespace, WriteOperation
 from saferetry._driver.types import Document
 
 _PLAIN_CODEC: CodecOptions[Any] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_AUTO)
 _ASSIGNING_STAGES = ("$set", "$addFields")
 _SIMPLE_COLLATION = {"locale": "simple"}
+
+Keys: TypeAlias = dict[Namespace, dict[int, Document]]  # by collection and statement id
+
+
+def keys_of(writes: Sequence[WriteOperation], codec: CodecOptions[Any]) -> Keys:
+    """Return the key of each operation of a command; see `key_of`."""
+    keys: Keys = defaultdict(dict)
+    for index, write in enumerate(writes):
+        keys[write.namespace][index] = key_of(write, codec)
+    return keys
 
 
 def key_of(write: WriteOperation, codec: CodecOptions[Any]) -> dict[str, object]:

@@ -11,7 +11,6 @@ the same replica set. Shards roll back separately, and mongos goes on after a wr
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -23,7 +22,7 @@ from saferetry._base.steps import Steps
 from saferetry._driver.bulk import Namespace, WriteOperation, write_errors_in
 from saferetry._driver.resend import Resend, UnsafeResendError, bulk_write_op
 from saferetry._driver.types import Command, Document
-from saferetry._retry.document_keys import group_by, key_of, shared_fields
+from saferetry._retry.document_keys import Keys, group_by, keys_of, shared_fields
 from saferetry._retry.reordering import OrderCheck, depends_on_order
 from saferetry._retry.shard_targeting import NO_CHANGE, has_shard_key
 
@@ -64,31 +63,28 @@ def neutralize_no_ops(resend: Resend, order: OrderCheck) -> Steps[None]:
         return
     bulk.restore_statements()  # an earlier resend's evidence may have been rolled back since
     writes = resend.writes
-    chains = yield from _chains_of(resend, writes)
+    keys = keys_of(writes, resend.operation.codec_options)
+    chains = yield from _chains_of(resend, writes, keys)
     if not chains:
         return
     executed = yield from _executed_statements(resend, writes)
-    yield from order.examine(resend, writes, executed)
+    yield from order.examine(resend, writes, keys, executed)
     no_ops = yield from _proven_no_ops(resend, writes, chains, executed)
     _check_size(resend, writes[: max(executed, default=-1) + 1], no_ops)
     for index, no_op in no_ops.items():
         resend.replace(index, no_op)
 
 
-def _chains_of(resend: Resend, writes: Sequence[WriteOperation]) -> Steps[list[_Chain]]:
+def _chains_of(
+    resend: Resend, writes: Sequence[WriteOperation], all_keys: Keys
+) -> Steps[list[_Chain]]:
     """Return the operations for which a second evaluation may matter."""
 
     def may_matter(indexes: list[int]) -> bool:
         return any(writes[index].kind != "insert" for index in indexes[:-1])
 
-    by_namespace: dict[Namespace, list[int]] = defaultdict(list)
-    for index, write in enumerate(writes):
-        by_namespace[write.namespace].append(index)
     chains: list[_Chain] = []
-    for namespace, indexes in by_namespace.items():
-        if not may_matter(indexes):
-            continue
-        keys = {index: key_of(writes[index], resend.operation.codec_options) for index in indexes}
+    for namespace, keys in all_keys.items():
         fields = shared_fields(keys.values())
         # Any other field may be an array, and the collection's collation may ignore case.
         by_id = group_by(keys, ["_id"] if "_id" in fields else [], ignore_case=True)

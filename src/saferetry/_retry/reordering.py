@@ -14,13 +14,13 @@ from bisect import bisect
 from collections import defaultdict
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from saferetry._base.steps import Steps
 from saferetry._driver.bulk import Namespace, WriteOperation
 from saferetry._driver.resend import Resend, UnsafeResendError
 from saferetry._driver.types import Command, Document
-from saferetry._retry.document_keys import comparable, group_by, key_of, shared_fields
+from saferetry._retry.document_keys import Keys, comparable, group_by, keys_of, shared_fields
 
 _FILTERS_PER_QUERY = 1_000
 _ASSIGNING_OPERATORS = {"$set", "$setOnInsert"}
@@ -31,6 +31,13 @@ _REORDERED = (
 )
 
 _Group: TypeAlias = list[int]  # statement ids, in ascending order
+
+
+class _History(NamedTuple):
+    """The executed operations whose filters have the same `_id`, or else the same equalities."""
+
+    key: Document
+    writes: list[WriteOperation]
 
 
 class OrderCheck:
@@ -46,14 +53,14 @@ class OrderCheck:
             return False
         self._explained |= skipped
         writes = resend.writes
-        groups = _may_share_a_document(resend, writes)
+        groups = _may_share_a_document(keys_of(writes, resend.operation.codec_options))
         if not any(_overtaken(group, writes, skipped) for group in groups):
             return False
         self._skipped = skipped
         return True
 
     def examine(
-        self, resend: Resend, writes: Sequence[WriteOperation], executed: set[int]
+        self, resend: Resend, writes: Sequence[WriteOperation], keys: Keys, executed: set[int]
     ) -> Steps[None]:
         """Check the order of the operations that are in the server's history.
 
@@ -61,16 +68,14 @@ class OrderCheck:
             UnsafeResendError: there is evidence that it was wrong.
         """
         if self._skipped:
-            groups = _may_share_a_document(resend, writes)
+            groups = _may_share_a_document(keys)
             if _reply_shows_reordering(groups, writes, executed, self._skipped):
                 raise UnsafeResendError(_REORDERED)
         self._skipped = set()
         self._explained |= executed
         if not resend.connection.is_mongos:
             return
-        groups = _name_one_document(resend, writes)
-        applied = ([writes[index] for index in group if index in executed] for group in groups)
-        if (yield from _documents_show_reordering(resend, [each for each in applied if each[1:]])):
+        if (yield from _documents_show_reordering(resend, _histories(writes, keys, executed))):
             raise UnsafeResendError(_REORDERED)
 
 
@@ -82,30 +87,26 @@ def depends_on_order(command: Document) -> bool:
     return "insert" not in command and "delete" not in command
 
 
-def _may_share_a_document(resend: Resend, writes: Sequence[WriteOperation]) -> list[_Group]:
+def _may_share_a_document(all_keys: Keys) -> list[_Group]:
     """Group the operations so that those of different groups concern different documents."""
-    by_namespace: dict[Namespace, dict[int, Document]] = defaultdict(dict)
-    for index, write in enumerate(writes):
-        by_namespace[write.namespace][index] = key_of(write, resend.operation.codec_options)
     return [
         group
-        for keys in by_namespace.values()
+        for keys in all_keys.values()
         for group in group_by(keys, shared_fields(keys.values()))
     ]
 
 
-def _name_one_document(resend: Resend, writes: Sequence[WriteOperation]) -> list[_Group]:
-    """Group the operations whose filters have the same `_id`, or else the same equalities."""
-    groups: dict[Hashable, _Group] = defaultdict(list)
+def _histories(writes: Sequence[WriteOperation], keys: Keys, executed: set[int]) -> list[_History]:
+    """Return the history of each document that several of the executed operations name."""
+    histories: dict[Hashable, _History] = {}
     for index, write in enumerate(writes):
-        key = _document_key(resend, write)
-        groups[(write.namespace, comparable(key)) if key else index].append(index)
-    return list(groups.values())
-
-
-def _document_key(resend: Resend, write: WriteOperation) -> Document:
-    key = key_of(write, resend.operation.codec_options)
-    return {field: key[field] for field in (["_id"] if "_id" in key else sorted(key))}
+        key = keys[write.namespace][index]
+        if not (key and index in executed):
+            continue
+        name = {field: key[field] for field in (["_id"] if "_id" in key else sorted(key))}
+        history = histories.setdefault((write.namespace, comparable(name)), _History(name, []))
+        history.writes.append(write)
+    return [history for history in histories.values() if len(history.writes) > 1]
 
 
 def _overtaken(
@@ -137,18 +138,12 @@ def _reply_shows_reordering(
     )
 
 
-def _documents_show_reordering(resend: Resend, applied: list[list[WriteOperation]]) -> Steps[bool]:
-    """Return whether a document is as an operation has left it, and not as a later one has.
-
-    Args:
-        resend: the command.
-        applied: for each document, its operations that are in the server's history.
-    """
+def _documents_show_reordering(resend: Resend, histories: list[_History]) -> Steps[bool]:
+    """Return whether a document is as an operation has left it, and not as a later one has."""
     stale: dict[Namespace, list[Document]] = defaultdict(list)
     stored_again: dict[Namespace, list[Document]] = defaultdict(list)
-    for writes in applied:
+    for key, writes in histories:
         last = writes[-1]
-        key = _document_key(resend, last)
         queries = (write.statement["q"] for write in writes if write.kind != "insert")
         if "_id" not in key and any(query.keys() != key.keys() for query in queries):
             continue  # further conditions may have selected different documents
