@@ -1,11 +1,12 @@
 """Mutation testing: remove each rule in `rules.txt` from the source, and expect a test to fail.
 
 `python -m tests.campaign.mutants [TEXT]` runs all mutants, or those whose rule contains TEXT. It
-exits with status 1 if a mutant survives or is invalid.
+exits with status 1 if a mutant survives or is invalid. Several mutants are tested at a time.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
 import re
 import shlex
@@ -13,8 +14,10 @@ import shutil
 import subprocess
 import sys
 import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from unittest import mock
@@ -50,6 +53,11 @@ class Mutant:
     rule: str
     text: str
     focus: str
+
+    @property
+    def needs_campaign(self) -> bool:
+        """Whether the campaign must detect the change, and not pytest."""
+        return not self.focus.startswith("tests/")
 
     def write(self, folder: Path) -> None:
         """Write a mutated copy of the package into `folder`; raises like `apply`."""
@@ -121,16 +129,17 @@ def first_failure(mutant: Mutant, campaign: Campaign) -> str:
     """Test a mutant and describe the first failure. Return an empty string if it survives."""
     with TemporaryDirectory(prefix="mutant-") as folder:
         mutant.write(Path(folder))
-        # Makes child processes import the mutated package.
+        if not mutant.needs_campaign:
+            return _first_pytest_failure(shlex.split(mutant.focus), folder)
+        # Makes the workers import the mutated package, so only one thread may be here.
         with mock.patch.dict(os.environ, PYTHONPATH=folder):
-            if mutant.focus.startswith("tests/"):
-                return _first_pytest_failure(shlex.split(mutant.focus))
             return _first_campaign_failure(campaign, mutant.focus)
 
 
-def _first_pytest_failure(arguments: list[str]) -> str:
+def _first_pytest_failure(arguments: list[str], folder: str) -> str:
     command = [sys.executable, "-m", "pytest", "-qx", "-p", "no:cacheprovider", *arguments]
-    process = subprocess.run(command, check=False, capture_output=True, text=True)
+    environment = {**os.environ, "PYTHONPATH": folder}
+    process = subprocess.run(command, check=False, capture_output=True, text=True, env=environment)
     if process.returncode == pytest.ExitCode.OK:
         return ""
     if failure := re.search("^FAILED.*", process.stdout, re.MULTILINE):
@@ -156,26 +165,39 @@ def _first_campaign_failure(campaign: Campaign, focus: str) -> str:
     return ""
 
 
+def judge(mutant: Mutant, campaign: Campaign) -> str:
+    """Test a mutant, print the result, and return "killed", "survived" or "invalid"."""
+    started = time.monotonic()
+    try:
+        failure = first_failure(mutant, campaign)
+        verdict = "killed" if failure else "survived"
+    except InvalidMutantError as exc:
+        failure = f"ERROR: {exc}"
+        verdict = "invalid"
+    elapsed = time.monotonic() - started
+    sys.stdout.write(f"{elapsed:3.0f} s  {mutant.rule}: {failure[:200] or 'SURVIVED'}\n")
+    sys.stdout.flush()
+    return verdict
+
+
 def main() -> int:
-    text = " ".join(sys.argv[1:])
-    selected = [mutant for mutant in load_mutants() if text in mutant.rule]
-    survivors = 0
-    errors = 0
+    parser = argparse.ArgumentParser(prog="python -m tests.campaign.mutants", description=__doc__)
+    parser.add_argument("text", nargs="*", help="a part of a rule")
+    parser.add_argument("--jobs", type=int, default=4, help="how many pytest runs at a time")
+    options = parser.parse_args()
+    selected = [mutant for mutant in load_mutants() if " ".join(options.text) in mutant.rule]
+    verdicts: Counter[str] = Counter()
     started = time.monotonic()
     with Campaign(_SEED, stall_timeout=_STALL_TIMEOUT, control_share=0) as campaign:
-        for mutant in selected:
-            mutant_started = time.monotonic()
-            try:
-                failure = first_failure(mutant, campaign)
-            except InvalidMutantError as exc:
-                errors += 1
-                failure = f"ERROR: {exc}"
-            if not failure:
-                survivors += 1
-            elapsed = time.monotonic() - mutant_started
-            print(f"{elapsed:3.0f} s  {mutant.rule}: {failure[:200] or 'SURVIVED'}", flush=True)
-    print(f"survived: {survivors}, errors: {errors}, after {time.monotonic() - started:.0f} s")
-    return 1 if survivors or errors else 0
+        test = partial(judge, campaign=campaign)
+        # These come first and alone: on a busy machine, a stalled worker would count as a kill.
+        verdicts.update(test(mutant) for mutant in selected if mutant.needs_campaign)
+        with ThreadPoolExecutor(options.jobs) as pool:
+            others = [mutant for mutant in selected if not mutant.needs_campaign]
+            verdicts.update(pool.map(test, others))
+    counts = ", ".join(f"{name}: {verdicts[name]}" for name in ("killed", "survived", "invalid"))
+    print(f"{counts}, after {time.monotonic() - started:.0f} s")
+    return 0 if verdicts.keys() == {"killed"} else 1
 
 
 if __name__ == "__main__":
