@@ -15,6 +15,7 @@ from confluent_kafka.admin import OffsetSpec
 
 import saferetry
 from saferetry import App, Settings
+from saferetry._driver.backend import event_loop_of
 from tests.support import PATIENCE, eventually, random_name
 from tests.support.broker import Broker
 
@@ -149,6 +150,6 @@ class Shop:
             if isinstance(client, saferetry.MongoClient):
                 client.close()
             elif isinstance(client, saferetry.AsyncMongoClient):
-                loop = client._loop
+                loop = event_loop_of(client)
                 if loop is not None and loop.is_running():
                     asyncio.run_coroutine_threadsafe(client.close(), loop).result(PATIENCE)
