@@ -69,8 +69,15 @@ class Site:
 
     def is_awaiting_majority(self):
         """Return whether a commit or a linearizable read is running on the lagging primary."""
-        waits = [{"command.commitTransaction": 1}, {"command.readConcern.level": "linearizable"}]
-        pipeline = [{"$currentOp": {"allUsers": True}}, {"$match": {"$or": waits}}]
+        return self.is_running(
+            {"command.commitTransaction": 1},
+            {"command.coordinateCommitTransaction": 1},  # two phases, as on MongoDB 6.0
+            {"command.readConcern.level": "linearizable"},
+        )
+
+    def is_running(self, *filters):
+        """Return whether an operation on the lagging primary matches one of the filters."""
+        pipeline = [{"$currentOp": {"allUsers": True}}, {"$match": {"$or": filters}}]
         return bool(self.servers.admin.admin.aggregate(pipeline).to_list())
 
     async def prepare(self, app):

@@ -188,7 +188,9 @@ async def test_ttl_index_that_is_rolled_back_is_created_again(site, creator):
     site.servers.lag()
     if creator == "another process":
         records.create_index("expires", expireAfterSeconds=0)
-    with site.rollback_when(lambda: runs):
+    # Before MongoDB 7.0, a majority read waits until the collection's indexes have replicated.
+    blocked_lookup = {"command.find": records.name, "microsecs_running": {"$gt": 200_000}}
+    with site.rollback_when(lambda: runs or site.is_running(blocked_lookup)):
         await done(handle("key"))
     assert records.index_information()["expires_1"]["expireAfterSeconds"] == 0
 
