@@ -229,3 +229,19 @@ def test_the_log_of_a_failed_after_commit_call(details, shop, caplog):
     with shop.running(app):
         eventually(lambda: "failed with" in caplog.text)
     check_log(caplog, logging.WARNING, details=details)
+
+
+def test_the_parts_of_an_alias_path_are_declared_names():
+    class Nested(pydantic.BaseModel):
+        total: int = pydantic.Field(validation_alias=pydantic.AliasPath("sums", "net"))
+
+    error = error_of(lambda: Nested(sums={"net": SECRET}))
+    assert reason_of(error) == "sums.net (int_parsing)"
+
+
+def test_a_validation_error_that_the_application_has_built_names_nothing_of_the_data():
+    def validate(cls=Order):
+        problem = {"type": "int_parsing", "loc": ("items", SECRET), "input": SECRET}
+        raise pydantic.ValidationError.from_exception_data(cls.__name__, [problem])
+
+    assert reason_of(error_of(validate)) == "*.* (int_parsing)"

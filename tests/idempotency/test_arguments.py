@@ -1,6 +1,7 @@
 """Mutable arguments are restored after a failed attempt and keep a successful one's changes."""
 
 import asyncio
+from collections import deque
 from dataclasses import dataclass, field
 from decimal import Decimal
 from functools import cached_property
@@ -9,7 +10,7 @@ from typing import Any
 import pytest
 from aiokafka import AIOKafkaConsumer
 
-from saferetry.errors import ConfigurationError, KeyReusedError
+from saferetry.errors import ConfigurationError, KeyReusedError, SafeRetryError
 from tests.support.driving import done
 from tests.support.service import async_only, sync_only
 
@@ -214,3 +215,63 @@ async def test_only_an_argument_that_reading_uses_up_is_refused(service, tmp_pat
     with (tmp_path / "report").open() as report, pytest.raises(ConfigurationError, match="once"):
         await done(handle("input", report))
     assert service.stored() == ["consumer", "output"]
+
+
+@dataclass
+class Basket:
+    items: Any
+
+
+@pytest.mark.parametrize("is_in_model", [False, True])
+async def test_deque_is_restored_for_a_rerun(service, is_in_model):
+    @service.once(retry_on=TimeoutError)
+    async def handle(key, given):
+        queue = given.items if is_in_model else given
+        await service.insert(queue.popleft())
+        if service.runs == 1:
+            raise TimeoutError
+
+    queue = deque([1, 2])
+    await done(handle("k", Basket(queue) if is_in_model else queue))
+    assert (service.stored(), [*queue]) == ([1], [2])
+
+
+async def test_key_that_a_failed_call_has_added_to_a_models_dict_is_removed(service):
+    @service.once()
+    async def handle(key, basket):
+        basket.items["pen"] = 1
+        raise LookupError
+
+    basket = Basket({"book": 1})
+    with pytest.raises(LookupError):
+        await done(handle("k", basket))
+    assert basket == Basket({"book": 1})
+
+
+@async_only
+async def test_shared_model_that_cannot_be_compared_any_more_counts_as_modified(service):
+    class Array:
+        __hash__ = None
+
+        def __eq__(self, other):
+            raise ValueError("the truth value of an array is ambiguous")
+
+    @service.once()
+    async def handle(key, basket):
+        if key == "waits":
+            has_begun.set()
+            await may_end.wait()
+        else:
+            basket.items = Array()
+            raise LookupError
+
+    has_begun, may_end = asyncio.Event(), asyncio.Event()
+    basket = Basket([1])
+    other = asyncio.create_task(handle("waits", basket))
+    await has_begun.wait()
+    try:
+        with pytest.raises(SafeRetryError, match="Reload it"):
+            await handle("fails", basket)
+    finally:
+        may_end.set()
+        await other

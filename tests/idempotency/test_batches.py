@@ -16,6 +16,7 @@ from faststream import Depends
 from faststream.kafka import KafkaMessage
 from faststream.message import StreamMessage
 from pymongo import UpdateOne
+from pymongo.errors import BulkWriteError
 
 from saferetry import App, Failure
 from saferetry._identity import names
@@ -686,3 +687,65 @@ def test_empty_poll_may_come_with_other_empty_arguments():
         raise AssertionError
 
     assert write("north", [], {}) is None
+
+
+async def test_batch_whose_records_are_rejected_fails_and_commits_nothing(service):
+    service.plain_db.create_collection("saferetry_records", validator={"never": {"$exists": True}})
+    seen = []
+    with pytest.raises(BulkWriteError):
+        await done(batch_form(service, seen)(messages(1, 2)))
+    assert (seen, counts(service)) == ([[1, 2]], {})
+
+
+async def test_record_of_0_3_is_matched_beside_a_parameter_with_a_usual_name(service):
+    @deploy(service)
+    async def single(event, msg):
+        await count(service, [event])
+
+    await done(single(message(0), "text"))
+    service.records.update_many({}, {"$unset": {"timestamp": 1, "message": 1}})
+
+    @deploy(service)
+    async def write(batch, msg):
+        await count(service, batch)
+
+    await done(write(messages(0), "text"))
+    assert counts(service) == once_each(0)
+
+
+def test_dependency_without_a_signature_is_not_taken_for_data_of_the_messages():
+    client = MockClient()
+
+    @App("builtin", client).once()
+    def write(message: KafkaMessage, cache=Depends(dict)):  # noqa: B008
+        client.shop.c.insert_many([{"_id": n} for n in message.body])
+
+    for numbers in ([1], [1, 2]):
+        write(StreamMessage(tuple(map(record, numbers)), numbers), {})
+    assert client.shop.c.distinct("_id") == [1, 2]
+
+
+def test_batch_is_cut_beside_a_list_of_services_that_same_leaves_out():
+    client = MockClient()
+
+    @App("services", client).once(same=("batch",))
+    def write(batch, services):
+        client.shop.c.insert_many([{"_id": n} for n in offsets(batch)])
+
+    write(messages(1), [object()] * 4)
+    write(messages(1, 2), [object()] * 4)
+    assert client.shop.c.distinct("_id") == [1, 2]
+
+
+def test_decoded_model_is_restored_for_a_rerun_although_it_was_replaced():
+    seen = []
+
+    @App("decoded", MockClient()).once(same=(), retry_on=TimeoutError)
+    def write(incoming):
+        seen.append(incoming.value.root.pop())
+        incoming.value = None
+        if len(seen) == 1:
+            raise TimeoutError
+
+    write(record(0, value=Numbers(root=[1, 2])))
+    assert seen == [2, 2]

@@ -10,9 +10,11 @@ import pytest
 from pymongo import MongoClient as PlainClient
 
 from saferetry import App, MongoClient
-from saferetry.errors import ConfigurationError
+from saferetry.errors import ConfigurationError, TransactionUsageError
+from saferetry.testing import MockClient
 from tests.support import random_name
 from tests.support.driving import done
+from tests.support.sessions import entered
 
 
 @App("test_decorator").once(key="key")
@@ -139,3 +141,28 @@ async def test_standalone_server_is_refused_with_instructions(service, standalon
 
     with pytest.raises(ConfigurationError, match="--replSet"):
         await done(handle("k"))
+
+
+async def test_call_inside_a_bound_session_is_refused(service):
+    @service.once()
+    async def handle(key: str) -> None:
+        await service.insert(key)
+
+    async with entered(service.client.start_session().bind()):
+        with pytest.raises(TransactionUsageError, match="call it outside"):
+            await done(handle("k"))
+    assert service.runs == 0
+
+
+def test_call_that_does_not_fit_the_signature_names_the_handler():
+    @App("signature", MockClient()).once(key="key")
+    def pay(key: str, amount: int) -> None: ...
+
+    with pytest.raises(TypeError, match=r"pay.*missing a required argument: 'amount'"):
+        pay("k")
+
+
+@pytest.mark.parametrize("function", [lambda: None, lambda self, message: None])
+def test_topic_handler_must_take_one_argument(function):
+    with pytest.raises(ConfigurationError, match="must take one argument"):
+        App(random_name("app")).topic("orders")(function)

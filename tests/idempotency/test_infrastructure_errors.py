@@ -13,6 +13,8 @@ from tests.support.driving import done
 from tests.support.handlers import HandlerError
 from tests.support.service import Service, sync_only
 
+BAD_VALUE = 2
+TRANSACTION_TOO_LARGE = 257
 # Written out, so that blaming a message for a further code takes a change here too.
 REQUEST_CODES = {
     2, 4, 9, 14, 15, 16, 20, 21, 22, 26, 27, 28, 29, 30, 34, 40, 47, 48, 52, 53, 54, 55, 56, 57, 59,
@@ -158,3 +160,52 @@ async def test_outage_that_the_caller_is_handling_does_not_excuse_a_failure(serv
         raise AutoReconnect
     except AutoReconnect:
         assert await done(handle("k")) == "blamed"
+
+
+async def test_published_messages_that_make_the_transaction_too_large_are_blamed(service):
+    @once_with_fallback(service)
+    async def handle(key: str) -> None:
+        await service.insert(key)
+        service.app.publish("receipts", key)
+
+    outbox = service.plain_db.saferetry_outbox
+    with failing(service, "insert", TRANSACTION_TOO_LARGE, namespace=outbox.full_name):
+        assert await done(handle("k")) == "blamed"
+    assert (service.stored(), outbox.count_documents({})) == ([], 0)
+
+
+@pytest.mark.parametrize("publishes", [False, True])
+async def test_rejected_record_is_not_blamed_on_the_handler(service, publishes):
+    @once_with_fallback(service)
+    async def handle(key: str) -> None:
+        await service.insert(key)
+        if publishes:
+            service.app.publish("receipts", key)
+
+    code = BAD_VALUE if publishes else TRANSACTION_TOO_LARGE
+    with (
+        failing(service, "insert", code, namespace=service.records.full_name, times=1),
+        pytest.raises(OperationFailure) as caught,
+    ):
+        await done(handle("k"))
+    assert caught.value.code == code
+    assert service.stored() == service.stored(collection="saferetry_records") == []
+
+
+async def test_failure_is_not_blamed_if_elections_overturn_it_until_the_time_is_up(
+    service, driven_clock, monkeypatch
+):
+    def has_failed_over(*_args: object) -> bool:
+        driven_clock.advance(3_600)
+        return service.runs <= 2
+
+    @once_with_fallback(service)
+    async def handle(key: str) -> None:
+        await service.insert(key)
+        raise HandlerError
+
+    monkeypatch.setattr("saferetry._idempotency.confirmation.has_failed_over", has_failed_over)
+    with pytest.raises(HandlerError, match="the call can be repeated"):
+        await done(handle("k"))
+    assert service.runs == 2
+    assert service.stored() == service.stored(collection="saferetry_records") == []

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from pymongo.errors import DuplicateKeyError
 
+from saferetry import outside_transaction
 from tests.support.driving import done
 from tests.support.service import async_only, sync_only
 
@@ -208,3 +209,26 @@ async def test_failed_nested_call_has_its_arguments_restored(service):
 
     await done(order("k", [1, 2, 3]))
     assert service.stored() == [1, 2, 3]
+
+
+async def test_caller_that_catches_the_collision_of_a_nested_record_is_rerun(service):
+    @service.once(name="reserve")
+    async def reserve(key: str) -> None:
+        await service.insert(f"reserved {key}")
+
+    @service.once()
+    async def order(key: str) -> None:
+        runs.append(key)
+        if len(runs) == 2:
+            with outside_transaction():
+                service.records.delete_many({})
+        with suppress(Exception):
+            await done(reserve(key))
+        await service.insert(key)
+
+    runs: list[str] = []
+    await done(reserve("other"))
+    # This stands in for a concurrent call's record that the transaction's lookup has not seen.
+    service.records.create_index("_id.handler", unique=True)
+    await done(order("k"))
+    assert (service.stored(), len(runs)) == (["k", "reserved k", "reserved other"], 2)

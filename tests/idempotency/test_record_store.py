@@ -4,8 +4,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from bson.codec_options import TypeRegistry
+from pymongo.errors import OperationFailure
 
 from saferetry import App, outside_transaction
+from saferetry.errors import KeyReusedError
 from tests.support import random_name
 from tests.support.decoders import decoder
 from tests.support.driving import done
@@ -143,3 +145,36 @@ async def test_refused_index_of_a_nested_app_is_reported_once_and_fails_no_call(
     await done(order("b"))
     assert service.stored() == ["a", "b"]
     assert caplog.text.count("TTL index") == 1
+
+
+async def test_call_that_only_sees_other_work_under_its_key_is_refused(service):
+    late_records = []
+
+    @service.once()
+    async def handle(key: str, amount: int) -> None:
+        if late_records:  # the other call commits after this one's lookup
+            with outside_transaction():
+                service.records.insert_one(late_records.pop())
+        if not await done(service.db.c.find_one(key)):
+            await service.insert(key, amount=amount)
+
+    await done(handle("k", 5))
+    late_records.append(service.records.find_one_and_delete({}))
+    with pytest.raises(KeyReusedError):
+        await done(handle("k", 6))
+    assert (service.stored("amount"), service.runs) == ([5], 2)
+
+
+async def test_call_fails_if_the_record_that_it_collides_with_never_appears(service, driven_clock):
+    @service.once()
+    async def handle(key: str) -> None:
+        await service.insert(key)
+        if service.runs > 2:
+            driven_clock.advance(3_600)
+
+    await done(handle("first"))
+    service.records.create_index("_id.handler", unique=True)  # any other record is a duplicate
+    with pytest.raises(OperationFailure, match="did not become durable") as caught:
+        await done(handle("k"))
+    assert "the call can be repeated" in caught.value.__notes__[0]
+    assert service.stored() == ["first"]

@@ -144,3 +144,22 @@ async def test_batches_with_the_same_start_and_length_are_told_apart(service):
     await done(count([message(), message(offset=1)]))
     with pytest.raises(KeyReusedError):
         await done(count([message(), message(offset=2)]))
+
+
+async def test_record_with_another_number_of_ids_is_of_different_work(service, handle):
+    await done(handle("k", [{"_id": ANN}, {"_id": BOB}]))
+    service.records.update_one({}, {"$set": {"arguments_v2.id_mask": "2"}})
+    with pytest.raises(KeyReusedError):
+        await done(handle("k", [{"_id": ANN}, {"_id": BOB}]))
+
+
+@pytest.mark.parametrize(
+    "error", [UnicodeDecodeError("utf-8", b"\xff", 0, 1, "invalid"), SystemError()], ids=repr
+)
+async def test_message_with_unreadable_headers_is_handled_once(handle, error):
+    class Unreadable(Message):
+        def headers(self):
+            raise error  # as confluent-kafka does if a name is not UTF-8
+
+    for _ in range(2):
+        assert await done(handle("k", Unreadable(topic="orders", partition=0, offset=0))) == 1

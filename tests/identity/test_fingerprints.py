@@ -2,6 +2,7 @@
 
 import datetime as dt
 import threading
+from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
 
@@ -73,3 +74,26 @@ async def test_database_and_collection_arguments_are_compared_by_name(service):
     with pytest.raises(KeyReusedError):
         await done(handle("k", service.db, service.db.other))
     assert service.stored() == ["k"]
+
+
+class Array(list):
+    __hash__ = None
+
+    def __eq__(self, other):
+        raise ValueError("the truth value of an array is ambiguous")
+
+
+@dataclass
+class Sample:
+    values: Any = None
+
+
+@pytest.mark.parametrize("wrap", [lambda array: array, Sample], ids=["argument", "field"])
+async def test_value_that_cannot_be_compared_with_its_default_counts(service, wrap):
+    @service.once()
+    async def handle(key, values=None):
+        return service.runs
+
+    assert [await done(handle("k", wrap(Array([1])))) for _ in range(2)] == [1, 1]
+    with pytest.raises(KeyReusedError):
+        await done(handle("k", wrap(Array([2]))))

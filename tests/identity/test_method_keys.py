@@ -5,6 +5,7 @@ from dataclasses import dataclass
 import celery
 import pytest
 
+from saferetry import outside_transaction
 from saferetry.errors import ConfigurationError, KeyReusedError
 from tests.support.driving import done
 from tests.support.service import sync_only
@@ -124,3 +125,35 @@ async def test_copy_for_0_2_does_not_take_another_objects_key(service, amount):
     for _ in range(2):
         assert await done(north.bill(5)) == 1
         assert await done(Shop().bill(amount)) == 2
+
+
+async def test_call_is_rerun_if_its_copy_for_0_2_collides_with_another(service):
+    class Shop:
+        @service.once(lambda self, month: f"{getattr(self, 'tenant', 'default')}/{month}")
+        async def bill(self, month):
+            if service.runs == 3:
+                with outside_transaction():
+                    service.records.delete_many({"is_copy": True})
+            await service.insert(month)
+
+    north = Shop()
+    north.tenant = "north"
+    await done(north.bill("may"))
+    # This stands in for a concurrent call's copy that the transaction's lookup has not seen.
+    service.records.create_index("is_copy", unique=True, sparse=True)
+    await done(north.bill("june"))
+    assert (service.stored(), service.runs) == (["june", "may"], 3)
+    assert service.records.distinct("_id.key", {"is_copy": True}) == ["default/june"]
+
+
+async def test_key_with_the_address_of_an_objects_attribute_is_refused(service):
+    class Invoice:
+        customer = object()
+
+        @service.once(lambda self: f"{self.customer}/may")
+        async def send(self):
+            return True
+
+    with pytest.raises(ConfigurationError, match="memory address"):
+        await done(Invoice().send())
+    assert service.runs == 0

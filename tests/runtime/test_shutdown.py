@@ -2,18 +2,23 @@
 
 import asyncio
 import threading
+from concurrent.futures import CancelledError
 from contextlib import asynccontextmanager
 
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
+from saferetry._base import clock
 from saferetry._outbox.service import OutboxService
 from saferetry._registry import registry_of
+from saferetry._runtime.access import ClientAccess
+from saferetry._runtime.retrying import StoppedError
+from saferetry._runtime.supervisor import Supervisor
 from tests.outbox.running import committing, pending, running
 from tests.support import PATIENCE, eventually, fail_command
 from tests.support.driving import done
 from tests.support.group import use_consumer
-from tests.support.service import sync_only
+from tests.support.service import async_only, sync_only
 from tests.support.sessions import open_transactions
 from tests.support.shop import consumer_settings
 from tests.support.topic_reader import read_to_end
@@ -287,3 +292,38 @@ async def test_the_deadline_holds_while_mongodb_is_down(service, open_shop, admi
 
 def threads_of(service):
     return [each for each in threading.enumerate() if each.name.startswith(service.app.name)]
+
+
+@async_only
+async def test_work_that_reaches_the_event_loop_after_the_end_is_not_begun(service, monkeypatch):
+    await service.client.admin.command("ping")
+    access = ClientAccess(service.client, Supervisor("shop"))
+    run_steps = access._run_steps
+
+    def close_and_run(steps):
+        access.close(clock.monotonic())
+        return run_steps(steps)
+
+    def insert():
+        yield lambda: service.insert("late")
+
+    monkeypatch.setattr(access, "_run_steps", close_and_run)
+    with pytest.raises(StoppedError):
+        await asyncio.to_thread(access, insert())
+    assert service.stored() == []
+
+
+@async_only
+async def test_work_that_the_application_cancels_is_not_taken_for_a_stop(service):
+    await service.client.admin.command("ping")
+    access = ClientAccess(service.client, Supervisor("shop"))
+
+    def cancelled():
+        asyncio.current_task().cancel()
+        yield asyncio.Event().wait
+
+    def run():
+        with pytest.raises(CancelledError):
+            access(cancelled())
+
+    await asyncio.to_thread(run)

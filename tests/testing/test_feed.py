@@ -1,12 +1,13 @@
 """Messages for tests, and their delivery to a topic's handler without a broker."""
 
 import json
+import threading
 from dataclasses import dataclass
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from pydantic import BaseModel, Field, ValidationError
+from pydantic import BaseModel, Field, PydanticUserError, ValidationError
 
 from saferetry import App
 from saferetry.errors import ConfigurationError, SafeRetryError, TransactionUsageError
@@ -179,3 +180,30 @@ async def test_misuse_is_explained():
         feed(app, "orders")
     with pytest.raises(ConfigurationError, match="no handler for 'orders'"):
         await feed_async(app, "orders")
+
+
+def test_make_message_refuses_a_value_without_a_json_form():
+    with pytest.raises(PydanticUserError):
+        make_message({"lock": threading.Lock()})
+
+
+def test_broken_json_that_mentions_an_object_id_is_dead_lettered():
+    app = App("shop", MockClient())
+    app.topic("orders", value=Order, dead_letters="dead")(lambda message: None)
+    (letter,) = feed(app, "orders", b'{"$oid": ')
+    assert isinstance(letter.exception, ValidationError)
+
+
+def test_type_that_no_decoded_data_would_fit_is_refused_and_not_dead_lettered():
+    @dataclass
+    class Locked:
+        event: threading.Event
+
+    app = App("shop", MockClient())
+
+    @app.topic("orders", value=json.loads, dead_letters="dead")
+    def handle(order: Locked):
+        raise AssertionError
+
+    with pytest.raises(ConfigurationError, match="Let the decoder build that type"):
+        feed(app, "orders", {"event": 1})

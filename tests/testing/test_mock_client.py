@@ -63,6 +63,11 @@ async def create_index(shop: Shop) -> Any:
     await done(shop.db.c.create_index("n"))
 
 
+async def drop_a_collection(shop: Shop) -> Any:
+    await order(shop)
+    await done(shop.db.c.drop())
+
+
 async def return_an_object(shop: Shop) -> Any:
     await order(shop)
     return object()
@@ -134,6 +139,7 @@ HANDLER_BODIES = [
     catch_duplicate_key,
     swallow_an_error,
     create_index,
+    drop_a_collection,
     return_an_object,
     call_nested_handler,
     call_failing_nested_handler,

@@ -12,7 +12,7 @@ from pydantic import AliasChoices, BaseModel, Field, PrivateAttr, model_validato
 from pymongo import InsertOne
 
 from saferetry import App
-from saferetry.errors import KeyReusedError, StoredValueError
+from saferetry.errors import ConfigurationError, KeyReusedError, StoredValueError
 from saferetry.testing import MockClient
 from tests.support.driving import done
 from tests.support.service import sync_only
@@ -187,3 +187,26 @@ async def test_date_is_a_key(service):
         "2026-01-01",
         "2026-01-02",
     ]
+
+
+def test_plain_result_that_fits_several_new_types_keeps_its_own_or_is_refused():
+    assert repeat_as(Before | dict, dict, {"amount": 1}) == {"amount": 1}
+    with pytest.raises(StoredValueError, match="several of the declared types"):
+        repeat_as(Before | Required, dict, {"amount": 1})
+
+
+@pytest.mark.parametrize("text", ["", '{"data": '])
+def test_damaged_result_is_refused(text):
+    client = MockClient("mongodb://localhost/shop")
+    pay = handler(client, Before, Before(amount=1))
+    pay("k")
+    damage = client.shop.saferetry_records.update_one({}, {"$set": {"result_v2.json": text}})
+    assert damage.modified_count == 1
+    with pytest.raises(StoredValueError, match="unreadable"):
+        pay("k")
+
+
+def test_typed_result_is_refused_with_an_outdated_pydantic(monkeypatch):
+    monkeypatch.setattr("pydantic.TypeAdapter.validate_python", lambda self, value: value)
+    with pytest.raises(ConfigurationError, match=r"Pydantic 2\.11 or later"):
+        handler(MockClient(), Before, Before(amount=1))("k")
