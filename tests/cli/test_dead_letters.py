@@ -12,13 +12,16 @@ from pymongo import monitoring
 
 from saferetry import App, MongoClient
 from saferetry._base.steps import run
+from saferetry._cli.dead_letters import format_time
 from saferetry._consumer.admin.redrive import LetterBacklog, LetterFilter, letter_backlog
 from saferetry._consumer.processing.dead_letters import DeadLetterProducer
 from saferetry._consumer.processing.redrive_record import RedriveRecords
 from saferetry._kafka.config import KafkaConfig
 from saferetry._registry import registry_of
+from saferetry.errors import ConfigurationError
 from tests.cli.shop_commands import cli, store_offset, text_of
 from tests.consumer.test_redrive import open_queue
+from tests.support import fail_command
 
 __all__ = ["cli"]
 
@@ -262,3 +265,54 @@ def test_listing_needs_no_query_for_each_letter_and_scans_no_records(shop, mongo
         if find["find"] == "saferetry_redriven":
             plan = shop.db.saferetry_redriven.find(find["filter"]).explain()["queryPlanner"]
             assert "COLLSCAN" not in str(plan["winningPlan"])
+
+
+def test_redrive_that_an_outage_stops_names_the_cause_without_a_traceback(
+    shop, app, fail, cli, admin
+):
+    fail()
+    with fail_command(admin, app_name=shop.name, commands=["insert"], errorCode=14031):
+        result = cli(app, "dead-letters redrive", "--yes")
+    assert re.search("not at fault .*OutOfDiskSpace", str(result.exception))
+    assert "Traceback" not in result.output
+    assert listed(cli, app, "state") == ["waiting"]
+
+
+def test_redrive_that_the_program_stops_shows_where(shop, fail, cli):
+    app = shop.app()
+
+    @app.topic(shop.name, dead_letters=shop.dead)
+    def add(message):
+        raise ConfigurationError("no client")
+
+    fail()
+    result = cli(app, "dead-letters redrive", "--yes")
+    assert "not at fault" in str(result.exception)
+    assert "Traceback" in result.stderr
+
+
+def test_show_names_a_lost_letter(shop, app, fail, cli):
+    fail(is_kept=False)
+    assert f"{shop.name}/0/0 state lost" in text_of(cli(app, "dead-letters show"))
+    assert json.loads(cli(app, "dead-letters show", "--json").stdout)["state"] == "lost"
+
+
+@pytest.mark.parametrize("command", [["redrive"], ["discard", "--all"]], ids=" ".join)
+def test_what_was_discarded_during_the_question_is_reported(
+    shop, app, fail, cli, monkeypatch, command
+):
+    def discard_first(*_, **__):
+        queue = open_queue(shop, app)
+        first, _second = queue.scan(LetterFilter())
+        queue.discard([first.record])
+
+    fail()
+    fail()
+    monkeypatch.setattr("saferetry._cli.dead_letters.confirm", discard_first)
+    result = cli(app, f"dead-letters {command[0]}", *command[1:])
+    assert re.search(r"\n1 were .* in the meantime", result.stdout)
+    assert "0" not in shop.effects
+
+
+def test_timestamp_in_nanoseconds_is_shown_as_a_number():
+    assert format_time(Message("orders", 0, 0, timestamp=(1, 10**18))) == str(10**18)

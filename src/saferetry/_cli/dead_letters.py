@@ -16,6 +16,7 @@ import typer
 from rich.console import Console
 from rich.progress import Progress
 
+from saferetry._base.error_codes import classify
 from saferetry._base.error_details import VARIABLE as DETAILS_VARIABLE
 from saferetry._base.tracebacks import handlers_frames
 from saferetry._base.validation import extra, require
@@ -441,6 +442,8 @@ def _redrive_with_progress(
     progress = Progress(console=console, transient=True, disable=not console.is_terminal)
 
     def on_error(entry: Entry, error: BaseException) -> None:
+        if classify(error).is_infrastructure:
+            return  # the redrive stops with a line that names it
         progress.stop()
         _print_exception(entry, error)
         progress.start()
