@@ -5,10 +5,11 @@ import re
 
 import pymongo
 import pytest
+from pymongo.errors import ServerSelectionTimeoutError
 
 from saferetry._cli.main import main
 from tests.cli.runner import run_cli
-from tests.support import Mongod
+from tests.support import Mongod, app_name, fail_command
 from tests.support.driving import short_heartbeats
 
 __all__ = ["short_heartbeats"]
@@ -118,6 +119,22 @@ def test_unreachable_servers_are_reported(monkeypatch):
         "server",
         "kafka",
     }
+
+
+@pytest.mark.parametrize("command", ["buildInfo", "find", "listIndexes"])
+def test_a_rejected_check_is_not_blamed_on_privileges(mongod, admin, command):
+    name = app_name()
+    with fail_command(admin, app_name=name, commands=[command], errorCode=8000):
+        found = required_changes(f"{database_uri(mongod)}&appName={name}")
+    assert found == {"server": "the server rejected a check: look for this error in its log"}
+
+
+def test_a_failed_tls_handshake_gets_advice_about_tls(mongod, monkeypatch):
+    def shake_hands(*_):
+        raise ServerSelectionTimeoutError("SSL handshake failed: EOF, Timeout: 5s")
+
+    monkeypatch.setattr("saferetry._cli.doctor._check_topology", shake_hands)
+    assert "check that the server uses TLS" in required_changes(database_uri(mongod))["server"]
 
 
 @pytest.fixture(scope="module")

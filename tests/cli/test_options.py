@@ -138,6 +138,21 @@ def test_a_missing_file_is_not_taken_for_an_address(project, option):
         find_kafka_config(option)
 
 
+def test_a_settings_file_that_cannot_be_read_is_named(project, monkeypatch):
+    def refuse(_path):  # the tests may run as root, who can read any file
+        raise PermissionError(13, "Permission denied")
+
+    (project.folder / "kafka").touch()
+    monkeypatch.setattr("pathlib.Path.read_bytes", refuse)
+    with pytest.raises(ConfigurationError, match="cannot read kafka: Permission denied"):
+        find_kafka_config("kafka")
+
+
+def test_a_variable_that_holds_no_settings_is_refused(project):
+    with pytest.raises(ConfigurationError, match="is a list, not a dict of settings"):
+        find_kafka_config(f"{project.module('kafka = []')}:kafka")
+
+
 def test_the_option_overrides_the_environment_setting_by_setting(project, monkeypatch, caplog):
     assert find_kafka_config(None) is None
     monkeypatch.setenv("SAFERETRY_KAFKA_BOOTSTRAP_SERVERS", "a:1\r")
@@ -207,6 +222,21 @@ def test_an_error_of_kafkas_client_gets_one_line(project, monkeypatch):
     assert result == (1, "", 'saferetry: Kafka: No such configuration property: "no.such"\n')
 
 
+def test_an_unreachable_mongodb_gets_one_line_without_the_topology(project):
+    module = project.module("app = App(__name__)\napp.once(key='n', name='f')(lambda n: None)")
+    uri = f"{NO_MONGODB}&timeoutMS=100"
+    status, out, err = project.main("records", "show", f"{module}:app", "f", "7", "--uri", uri)
+    assert (status, out) == (1, "")
+    assert err.startswith("saferetry: cannot reach MongoDB: ")
+    assert "Topology" not in err
+
+
+def test_a_bug_keeps_its_traceback(project, monkeypatch):
+    monkeypatch.setattr("saferetry._cli.main.examine", lambda *_, **__: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        project.main("doctor", NO_MONGODB)
+
+
 def test_version_and_help(project):
     assert project.main("--version") == (0, f"saferetry {saferetry.__version__}\n", "")
     _, out, err = project.main()
@@ -221,6 +251,17 @@ def test_a_closed_pipe_ends_a_command_silently():
         command = [sys.executable, "-m", "saferetry", "--version"]
         result = subprocess.run(command, stdout=pipe, stderr=subprocess.PIPE, check=False)
     assert (result.returncode, result.stderr) == (1, b"")
+
+
+def test_in_a_terminal_anything_but_yes_cancels(monkeypatch):
+    def type_in(answer):
+        monkeypatch.setattr(sys, "stdin", io.StringIO(answer))
+        monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
+        confirm("Continue?", yes=False)
+
+    type_in("y\n")
+    with pytest.raises(typer.Abort):
+        type_in("\n")
 
 
 def test_without_a_terminal_only_a_piped_answer_or_the_option_confirms(monkeypatch):

@@ -152,6 +152,7 @@ def test_a_message_is_found_by_its_position_also_in_a_batch(app):
 def test_a_topic_handler_is_answered_from_its_offsets(app, database):
     app.topic("orders")(lambda message: None)
     partition = {"app": app.name, "topic": "orders", "id": "x"}
+    moved = {"moved_to": "another cluster"}
     database.saferetry_progress.insert_many(
         [
             {"_id": {**partition, "partition": 0}, "next": 5},
@@ -159,6 +160,8 @@ def test_a_topic_handler_is_answered_from_its_offsets(app, database):
             {"_id": {**partition, "partition": 2}, "next": 5},
             {"_id": {**partition, "id": "recreated", "partition": 2}, "next": 0},
             {"_id": {**partition, "partition": 4}, "next": 5, "dead": 4},
+            {"_id": {**partition, "partition": 5}, "next": 5},
+            {"_id": {**partition, "id": "left", "partition": 5}, "next": 9, "refused": moved},
         ]
     )
     expected = {
@@ -169,6 +172,7 @@ def test_a_topic_handler_is_answered_from_its_offsets(app, database):
         "orders/3/0": "unknown",
         "orders/4/3": "passed",
         "orders/4/4": "failed",
+        "orders/5/4": "unknown",
         "7": "unknown",
     }
     assert dict(zip(expected, states("<lambda>", *expected), strict=True)) == expected

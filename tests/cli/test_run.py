@@ -5,11 +5,14 @@ import logging
 import re
 import signal
 import socket
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from saferetry import App, MongoClient
+from saferetry._cli.endpoints import serve_endpoints
 from saferetry._cli.logs import LogFormat, log_to_console
 from saferetry._demo.ports import reserve_port
 from saferetry.errors import ConfigurationError
@@ -284,3 +287,13 @@ def test_the_json_log_has_one_valid_line_for_any_record(root_logger, capsys):
         "order": 7,
         "ratio": "nan",
     }
+
+
+def test_without_prometheus_the_probes_work_and_the_metrics_name_the_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "prometheus_client", None)
+    with serve_endpoints("127.0.0.1:0", lambda: SimpleNamespace(live=True)) as url:
+        port = int(url.rpartition(":")[2])
+        assert get(port, "/livez") == (200, "ok\n")
+        status, text = get(port, "/metrics")
+    assert status == 501
+    assert "[prometheus]" in text

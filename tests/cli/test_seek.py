@@ -77,6 +77,40 @@ def test_a_coordinator_or_leader_that_is_moving_is_awaited(
     assert errors == []
 
 
+@pytest.mark.parametrize(
+    ("request_name", "expected"),
+    [("committed", "Kafka: "), ("offsets_for_times", "Kafka gave no offsets for that time: ")],
+)
+def test_a_refusal_by_kafka_is_named_and_moves_nothing(
+    shop, mongod, monkeypatch, request_name, expected
+):
+    produce(shop, b"order")
+    store_offset(shop, 1)
+    refuse = mock.Mock(side_effect=KafkaException(KafkaError(KafkaError.POLICY_VIOLATION, "no")))
+    offsets_client = clients.offsets_client
+    monkeypatch.setattr(
+        clients,
+        "offsets_client",
+        lambda *arguments: mock.Mock(wraps=offsets_client(*arguments), **{request_name: refuse}),
+    )
+    assert str(seek(shop, mongod, "--from", "1h", "--yes").exception) == f"{expected}no"
+    assert shop.stored_offsets == {0: 1}
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "expected"),
+    [
+        ("shop", (), "'shop' needs a database"),
+        ("shop", ("--uri", "mongodb://127.0.0.1:1"), "the URI names no database"),
+        ("absent_module:app", (), "No module named"),
+        ("absent_module:app", ("--uri", "mongodb://127.0.0.1:1"), "No module named"),
+    ],
+)
+def test_an_app_without_a_database_is_refused(monkeypatch, name, options, expected):
+    monkeypatch.delenv("MONGODB_URI", raising=False)
+    assert expected in text_of(run_cli("seek", name, "orders", "--kafka", "127.0.0.1:1", *options))
+
+
 # The parameter is how many messages the consumer group processed before the app took it over.
 @pytest.mark.parametrize("already_consumed", [0, 5])
 def test_running_consumer_is_rewound(shop, mongod, already_consumed):

@@ -2,6 +2,7 @@
 
 import pytest
 from pymongo import monitoring
+from pymongo.errors import ExecutionTimeout
 
 from saferetry._cli.doctor import examine
 from saferetry._cli.server_facts import check_facts
@@ -70,3 +71,11 @@ def test_a_capability_that_the_server_lacks_is_named(
         results = check_facts(f"{uri}&appName={name}", database_name)
     assert [str(result) for result in results if not result.passed] == [lacking]
     assert admin[database_name].list_collection_names() == []
+
+
+@pytest.mark.parametrize("command", ["update", "createIndexes"])
+def test_a_timeout_is_not_taken_for_the_servers_behaviour(uri, admin, database_name, command):
+    name = app_name()
+    timeout = fail_command(admin, app_name=name, commands=[command], errorCode=50)
+    with timeout, pytest.raises(ExecutionTimeout):
+        check_facts(f"{uri}&appName={name}", database_name)

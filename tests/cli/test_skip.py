@@ -2,15 +2,17 @@
 
 import re
 import threading
+from unittest import mock
 
 import pytest
-from confluent_kafka import TopicPartition
+from confluent_kafka import KafkaError, Message, TopicPartition
 
 from saferetry._base.steps import run
 from saferetry._cli.doctor import examine
 from saferetry._consumer.admin.skip import Skipper
 from saferetry._consumer.offsets.streak import FailureStreak, read_streaks
 from saferetry._consumer.processing.dead_letters import DeadLetterProducer
+from saferetry._kafka import clients
 from saferetry.errors import SafeRetryError
 from tests.cli.shop_commands import async_app, cli, produce_singly, store_offset, text_of
 from tests.consumer.test_failures import add_failing_handler
@@ -168,6 +170,30 @@ def test_concurrent_rewind_does_not_widen_the_range(shop, app, skip, monkeypatch
     monkeypatch.setattr("saferetry._cli.offsets.confirm", lambda *_, **__: run(store.overwrite(1)))
     assert "moved back to 1" in text_of(skip(app, "--through", 3))
     assert lettered(shop) == []
+
+
+def skip_with_reader(skip, app, monkeypatch, code):
+    """Skip through offset 1 while each read of the partition gives this error."""
+    reader = mock.Mock(**{"poll.return_value": Message(error=KafkaError(code))})
+
+    def break_reader(*_, **__):
+        monkeypatch.setattr(clients, "partition_reader", lambda _config: reader)
+
+    monkeypatch.setattr("saferetry._cli.offsets.confirm", break_reader)
+    return text_of(skip(app, "--through", 1))
+
+
+def test_partition_that_cannot_be_read_is_not_skipped(shop, app, skip, monkeypatch):
+    text = skip_with_reader(skip, app, monkeypatch, KafkaError.TOPIC_AUTHORIZATION_FAILED)
+    assert f"cannot read {shop.name}/0 from offset 0: Broker: Topic authorization" in text
+    assert shop.stored_offsets == {}
+
+
+def test_owed_letter_whose_message_is_gone_is_not_passed_over(shop, app, skip, monkeypatch):
+    run(store_offset(shop, 0).advance(1, pending_dead_letter=0))
+    text = skip_with_reader(skip, app, monkeypatch, KafkaError._PARTITION_EOF)
+    assert "Kafka deleted it before its dead letter was confirmed" in text
+    assert shop.db.saferetry_progress.find_one({"next": 1, "dead": 0})
 
 
 @pytest.mark.apache_kafka

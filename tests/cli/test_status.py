@@ -4,21 +4,26 @@ import datetime as dt
 import json
 import shlex
 from types import SimpleNamespace
-from unittest.mock import ANY
+from unittest.mock import ANY, Mock
 
 import pytest
 from bson import Timestamp
-from confluent_kafka import TopicPartition
+from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from pymongo import WriteConcern
 from pymongo.errors import ServerSelectionTimeoutError
 
 from saferetry import App
+from saferetry._base.steps import run as run_steps
 from saferetry._cli import status as command
+from saferetry._consumer.offsets.streak import FailureStreak
 from saferetry._demo.ports import reserve_port
+from saferetry._kafka import clients
 from saferetry._kafka.cluster import Cluster
 from saferetry.errors import SafeRetryError
 from tests.cli.inspected import REFERENCE, async_client, expose
 from tests.cli.runner import run_cli
+from tests.cli.shop_commands import store_offset
+from tests.support import fail_command
 
 __all__ = ["async_client", "expose"]
 
@@ -164,6 +169,80 @@ def test_an_offset_outside_the_log_or_of_another_topic_gives_no_lag(shop, app, d
     offsets.delete_many({})
     offsets.insert_many({**stored, "_id": {**stored["_id"], "id": old}} for old in "xy")
     assert "no_offsets" in status(shop)["problems"]
+
+
+def test_offsets_that_only_kafka_could_tell_apart_are_not_guessed(shop, app, database):
+    add_handler(shop, app)
+    database.saferetry_progress.insert_many(
+        {"_id": {"app": app.name, "topic": shop.name, "id": old, "partition": 0}, "next": 5}
+        for old in "xy"
+    )
+    report = status(shop, "--json")
+    assert [each["offset"] for each in report["topics"][0]["partitions"]] == [None]
+    assert list(report["problems"]) == ["kafka_unknown"]
+
+
+def test_a_request_that_kafka_refuses_is_a_problem_and_hides_no_offset(shop, app, monkeypatch):
+    add_handler(shop, app)
+    store_offset(shop, 2)
+    refusal = KafkaException(KafkaError(KafkaError.TOPIC_AUTHORIZATION_FAILED, "forbidden"))
+    monkeypatch.setattr("saferetry._inspection.progress.log_ranges", Mock(side_effect=refusal))
+    report = status(shop)
+    assert "forbidden" in report["problems"]["kafka_unknown"]["summary"]
+    assert report["topics"][0]["partitions"][0]["offset"] == 2
+
+
+@pytest.mark.parametrize(
+    ("code", "expected"),
+    [
+        (KafkaError.UNSTABLE_OFFSET_COMMIT, "are not available"),
+        (KafkaError.GROUP_AUTHORIZATION_FAILED, "Group authorization failed"),
+    ],
+)
+def test_a_failed_answer_about_the_groups_offsets_is_a_problem(
+    shop, app, monkeypatch, code, expected
+):
+    add_handler(shop, app)
+    committed = Mock(return_value=[Mock(error=KafkaError(code))])
+    offsets_client = clients.offsets_client
+    monkeypatch.setattr(
+        clients,
+        "offsets_client",
+        lambda *arguments: Mock(wraps=offsets_client(*arguments), committed=committed),
+    )
+    assert expected in status(shop)["problems"]["kafka_unknown"]["summary"]
+
+
+def test_a_partition_without_a_leader_is_a_problem(shop, app, monkeypatch):
+    add_handler(shop, app)
+    store_offset(shop, 2)
+    monkeypatch.setattr("saferetry._inspection.progress.log_ranges", Mock(return_value={}))
+    summary = status(shop)["problems"]["kafka_unknown"]["summary"]
+    assert f"no leader answers for {shop.name}/0" in summary
+
+
+def test_collections_that_the_user_cannot_read_are_a_problem(shop, app, admin):
+    add_handler(shop, app)
+    with fail_command(admin, app_name=shop.name, commands=["find"], errorCode=13):
+        problems = status(shop, "--json")["problems"]
+    assert "saferetry_progress" in problems["unauthorized"]["summary"]
+
+
+def test_the_skip_of_a_streak_keeps_the_message_although_the_handler_has_no_dead_letters(
+    shop, app, database
+):
+    add_handler(shop, app)
+    store_offset(shop, 0)
+    run_steps(FailureStreak(database.saferetry_progress, app.name, shop.name).count(0, 0, 1))
+    remedy = status(shop, "--json")["problems"]["failure_streak"]["remedies"][-1]
+    assert f"--through 0 --dead-letter-topic {shop.name}.dead" in remedy["command"]
+
+
+def test_a_record_with_a_malformed_origin_hides_no_problem(shop, app, database):
+    add_handler(shop, app)
+    edited = {"app": app.name, "origin": "edited", "digest": ""}
+    database.saferetry_redriven.insert_one({"_id": edited, "at": None})
+    assert "no_offsets" in status(shop, "--json")["problems"]
 
 
 @pytest.mark.apache_kafka

@@ -178,6 +178,13 @@ def test_unusable_annotation_is_refused_at_decoration(annotation, options, remed
         subscribe(annotation, **options)
 
 
+def test_annotation_that_mixes_messages_and_values_is_ignored_with_a_warning(caplog):
+    app, _, received = subscribe(saferetry.Message[Order] | Order)
+    feed(app, "orders", PAYLOAD)
+    assert list(map(described, received)) == ["raw"]
+    assert "mixes messages and values" in caplog.text
+
+
 @pytest.mark.parametrize(
     ("annotation", "value", "expected", "warns"),
     [

@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import random
 import time
+from itertools import chain, repeat
+from unittest import mock
 
 import pytest
-from confluent_kafka import Producer, TopicPartition
+from confluent_kafka import KafkaError, KafkaException, Message, Producer, TopicPartition
 
 from saferetry._base.steps import run as run_steps
 from saferetry._consumer.offsets.streak import FailureStreak
-from saferetry.errors import SafeRetryError
+from saferetry._consumer.processing.dead_letters import DeadLetterProducer, letter_headers
+from saferetry._consumer.processing.redrive_record import RedriveRecords
+from saferetry._kafka import clients
+from saferetry._kafka.config import KafkaConfig
+from saferetry.errors import ConnectionFailure, SafeRetryError
+from tests.cli.shop_commands import store_offset
 from tests.consumer.test_failures import add_failing_handler
 from tests.support import eventually
+from tests.support.clock import shorten_backoff
 
 
 def produce(shop, value, compression="none", **fields):
@@ -41,6 +49,12 @@ def leave_pending_letter(shop):
     shop.produce(["x" * 2_000])
     with pytest.raises(SafeRetryError, match="rejected it"):
         fail_all(shop, **{"message.max.bytes": 1_000})
+
+
+def stage_pending_letter(shop):
+    """Store what a crash leaves behind before the first of two messages has got its letter."""
+    shop.produce(["failed", "next"])
+    run_steps(store_offset(shop, 0).advance(1, pending_dead_letter=0))
 
 
 def use_dead_letter_topic(shop, config):
@@ -105,6 +119,43 @@ def test_pending_letter_is_handled_after_a_change_to_on_failure(shop, is_fixed):
     assert shop.effects == [0 if is_fixed else "KeyError", 1]
 
 
+@pytest.mark.parametrize("error", [TimeoutError, ConnectionFailure])
+def test_pending_letter_without_a_topic_waits_out_retry_on_and_outages(shop, monkeypatch, error):
+    shorten_backoff(monkeypatch, 0.0, "PARTITION")
+    stage_pending_letter(shop)
+    app = shop.app()
+    monkeypatch.setattr("saferetry._consumer.processing.execution.PATIENCE", -1)  # no quick rerun
+    errors = [error("down")]
+
+    @app.topic(shop.name, retry_on=TimeoutError)
+    def add(message):
+        if errors:
+            raise errors.pop()
+        app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
+
+    shop.consume(app)
+    assert shop.effects == ["failed", "next"]
+
+
+def test_pending_letter_that_fails_again_with_nowhere_to_go_stays_pending(shop):
+    stage_pending_letter(shop)
+    app = shop.app()
+    app.topic(shop.name)(lambda message: message.offset() or int(message.value()))
+    with pytest.raises(ValueError, match="failed"):
+        shop.consume(app)
+    assert shop.db.saferetry_progress.find_one({"next": 1, "dead": 0})
+
+
+def test_pending_letter_that_has_been_dealt_with_is_not_given_to_the_handler(shop):
+    stage_pending_letter(shop)
+    records = RedriveRecords(shop.db.client, shop.db.name, shop.name)
+    run_steps(records.discard([records.of(shop.read(shop.name, 1)[0])]))
+    app = shop.app()
+    shop.add_insert_handler(app)
+    shop.consume(app)
+    assert shop.effects == ["next"]
+
+
 @pytest.mark.apache_kafka
 def test_pending_letter_that_retention_has_deleted_is_reported(shop, caplog):
     leave_pending_letter(shop)
@@ -150,3 +201,35 @@ def test_healthy_consumer_does_not_end_the_streak_of_a_broken_one(admin, databas
     assert run_steps(start_consumer().count(0, 4, 10)) == 2
     run_steps(broken.reset())
     assert run_steps(broken.count(0, 5, 10)) == 1
+
+
+def test_letter_without_a_key_reaches_a_topic_that_now_has_fewer_partitions(shop):
+    producer = DeadLetterProducer(KafkaConfig(shop.name, shop.kafka.address))
+    producer._partition_counts[shop.dead] = 3  # from before the topic was recreated
+    message = Message(shop.name, 2, 0, value=b"poison")
+    assert producer.send(shop.dead, message, KeyError()) == f"{shop.dead}/0/0"
+
+
+def test_lookup_of_the_partitions_outlasts_an_outage_but_not_a_refusal(shop, monkeypatch):
+    shorten_backoff(monkeypatch, 0.0, "OFFSET_LOOKUP")
+    config = KafkaConfig(shop.name, shop.kafka.address)
+    client = mock.Mock(wraps=clients.dead_letter_producer(config))
+    refusal, outage = (
+        KafkaException(KafkaError(code))
+        for code in (KafkaError.TOPIC_AUTHORIZATION_FAILED, KafkaError._TRANSPORT)
+    )
+    client.list_topics.side_effect = chain([refusal, outage], repeat(mock.DEFAULT))
+    monkeypatch.setattr(clients, "dead_letter_producer", lambda _config: client)
+    producer = DeadLetterProducer(config)
+    message = Message(shop.name, 0, 0, value=b"poison")
+    with pytest.raises(SafeRetryError, match=r"rejected it \(TOPIC_AUTHORIZATION_FAILED\)"):
+        producer.send(shop.dead, message, KeyError())
+    assert producer.send(shop.dead, message, KeyError()) == f"{shop.dead}/0/0"
+
+
+def test_header_name_that_is_not_utf_8_costs_the_headers_but_not_the_letter(caplog):
+    message = mock.Mock(wraps=Message("orders", 0, 7, value=b"poison"))
+    message.headers.side_effect = b"\xff".decode  # the Python client cannot produce such a name
+    headers = letter_headers("shop", message, KeyError())
+    assert headers[0] == ("saferetry-origin", b"orders/0/7")
+    assert "orders/0 offset 7: the headers are dropped" in caplog.text

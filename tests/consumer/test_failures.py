@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import pytest
+from pymongo.errors import DuplicateKeyError
 
 from saferetry import App, Failure
 from saferetry.errors import SafeRetryError
@@ -132,6 +133,28 @@ def test_message_that_reuses_an_idempotency_key_is_dead_lettered(shop: Shop) -> 
     assert values(shop.dead_letters(1)) == ["1 20"]
 
 
+def test_message_whose_replays_keep_diverging_is_dead_lettered(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("saferetry._idempotency.attempt._MAX_DIVERGED_REPLAYS", 2)
+    shop.db.stock.insert_many({"_id": number} for number in range(100))
+    shop.produce(["random", "plain"])
+    app = shop.app()
+    database = app.client[shop.db.name]
+
+    @app.topic(shop.name, dead_letters=shop.dead)
+    def add(message) -> None:
+        if message.value() == b"random":
+            database.stock.aggregate([{"$sample": {"size": 50}}]).to_list()
+            with suppress(DuplicateKeyError):
+                database.stock.insert_one({"_id": 1})
+        database.effects.insert_one({"value": message.value().decode()})
+
+    shop.consume(app)
+    assert shop.effects == ["plain"]
+    assert dict(shop.dead_letters(1)[0].headers())["saferetry-error"] == b"DuplicateKeyError"
+
+
 # Failure streaks
 
 
@@ -198,6 +221,20 @@ def test_on_failure_writes_replace_the_writes_of_the_handler(shop: Shop) -> None
 
     shop.consume(app)
     assert shop.effects == ["0", "1", "2 ValueError", "3", "4"]
+
+
+def test_error_in_on_failure_stops_the_run_at_the_message(shop: Shop) -> None:
+    shop.produce(["poison"])
+    app = shop.app()
+
+    def record_failure(failure: Failure) -> None:
+        app.client[shop.db.name].effects.insert_one({"value": failure.key})
+        raise LookupError("no such customer")
+
+    app.topic(shop.name, on_failure=record_failure)(lambda message: int(message.value()))
+    with pytest.raises(LookupError, match="no such customer"):
+        shop.consume(app)
+    assert (shop.effects, shop.stored_offsets) == ([], {})
 
 
 def test_unhandled_failure_stops_every_run_at_the_same_message(shop: Shop) -> None:

@@ -9,10 +9,11 @@ from typing import Any
 
 import pytest
 from bson import decode, encode
-from confluent_kafka import Producer
+from confluent_kafka import KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from saferetry import App, MongoClient
+from saferetry._consumer.polling.commits import OffsetCommitter
 from saferetry._consumer.processing.partition import Partition
 from saferetry.errors import SafeRetryError
 from tests.support import eventually
@@ -201,3 +202,12 @@ def test_offsets_are_found_despite_the_clients_type_decoders(shop, mongod):
             shop.produce(values)
             shop.consume(app, timeout=30)
     assert shop.effects == list("abcd")
+
+
+def test_lasting_refusal_of_a_commit_is_logged_once(caplog):
+    committer = OffsetCommitter()
+    for code in (KafkaError.REBALANCE_IN_PROGRESS, *2 * [KafkaError.GROUP_AUTHORIZATION_FAILED]):
+        committer.on_commit(KafkaError(code), [TopicPartition("orders", 0, 5)])
+    assert caplog.messages == [
+        "Kafka refuses the offsets of orders: Broker: Group authorization failed"
+    ]

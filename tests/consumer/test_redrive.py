@@ -10,13 +10,17 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest import mock
 
 import pytest
-from confluent_kafka import Message
+from confluent_kafka import KafkaError, Message
 
+from saferetry._consumer.admin.reading import read_topic
 from saferetry._consumer.admin.redrive import DeadLetterQueue, LetterFilter, RedriveState
 from saferetry._consumer.admin.seek import positions, set_offsets
 from saferetry._consumer.processing.dead_letters import letter_headers, parse_letter
+from saferetry._kafka import clients
+from saferetry._kafka.config import KafkaConfig
 from saferetry._registry import registry_of
 from saferetry.errors import SafeRetryError
 from tests.consumer.test_dead_letters import fail_all
@@ -210,6 +214,18 @@ def test_missing_topic_is_not_reported_as_empty(shop):
     assert list(open_queue(shop, shop.app()).scan(LetterFilter())) == []
     with pytest.raises(SafeRetryError, match="cannot read the topic"):
         list(open_queue(shop, shop.app(), f"{shop.name}.missing").scan(LetterFilter()))
+
+
+def test_topic_whose_leader_stays_away_is_not_reported_as_empty(monkeypatch, driven_clock):
+    def poll(_timeout):
+        driven_clock.advance(10)
+        return Message(error=KafkaError(KafkaError.LEADER_NOT_AVAILABLE))
+
+    reader = mock.Mock(poll=poll)
+    reader.list_topics.return_value.topics = {"dead": mock.Mock(error=None, partitions=[0])}
+    monkeypatch.setattr(clients, "dead_letter_reader", lambda _config: reader)
+    with pytest.raises(SafeRetryError, match="'dead': a partition's leader does not answer"):
+        list(read_topic(KafkaConfig("shop", "127.0.0.1:1"), "dead"))
 
 
 def round_trip(message):

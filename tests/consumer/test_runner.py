@@ -200,6 +200,24 @@ def test_stop_takes_effect_before_polling_has_started(shop: Shop) -> None:
             pass
 
 
+def test_final_offset_that_cannot_be_stored_is_logged(
+    shop: Shop, admin: RawClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = shop.app()
+    writes = ["update", "findAndModify"]
+    refusal = fail_command(admin, app_name=shop.name, commands=writes, errorCode=UNAUTHORIZED)
+
+    @app.topic(shop.name, transaction=False)
+    def write_nothing(message) -> None:
+        faults.enter_context(refusal)
+
+    shop.produce([0])
+    with ExitStack() as faults, pytest.raises(OperationFailure):
+        shop.run(app)
+    assert f"{shop.name}/0: offset 1 was not stored" in caplog.text
+    assert shop.stored_offsets == {}
+
+
 def test_unresponsive_broker_does_not_block_shutdown(
     open_shop: Callable[..., Shop], own_kafka: Broker, caplog: pytest.LogCaptureFixture
 ) -> None:

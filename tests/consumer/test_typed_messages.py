@@ -206,3 +206,20 @@ async def test_async_deserializer_with_an_async_handler(shop, registry):
 
         await asyncio.to_thread(shop.consume, app)
     assert shop.effects == ["book"]
+
+
+@pytest.mark.parametrize(("status", "outcome"), [(503, Retry), (401, Unavailable)])
+def test_an_http_error_of_any_registry_client_does_not_fail_the_message(status, outcome):
+    class ReplyError(Exception):
+        http_status_code = status
+
+    def look_up(_payload):
+        raise ValueError("no schema") from ReplyError()
+
+    assert decode(look_up, b"book") is outcome
+
+
+def test_a_decoder_that_hides_a_coroutine_is_refused_for_a_plain_handler():
+    decoder = Decoder("orders", lambda payload: asyncio.sleep(0, payload), is_async=False)
+    with pytest.raises(ConfigurationError, match="needs an `async def` handler"):
+        decoder.decode(confluent_kafka.Message("orders", 0, 0, value=b"book"), run)

@@ -6,7 +6,7 @@ import time
 
 import pytest
 from bson import Timestamp
-from confluent_kafka import Producer, TopicPartition
+from confluent_kafka import KafkaError, KafkaException, Producer, TopicPartition
 from pymongo.server_api import ServerApi
 
 from saferetry import App, MongoClient
@@ -14,7 +14,7 @@ from saferetry.errors import SafeRetryError
 from tests.cli.inspected import REFERENCE
 from tests.cli.runner import run_cli
 from tests.cli.test_status import add_handler, paste, produce, status
-from tests.support import PATIENCE, eventually
+from tests.support import PATIENCE, eventually, fail_command
 from tests.test_queries import BALLAST, PAST, excess, profiled
 
 
@@ -118,6 +118,39 @@ def test_a_call_of_an_unknown_function_is_reported_by_a_worker_without_topics(ap
     finally:
         app.stop()
         worker.join()
+
+
+def test_a_failed_sample_leaves_no_old_values_and_the_run_goes_on(
+    shop, app, gauge, admin, database, caplog
+):
+    def is_reported():
+        return gauge("problems", kind="unknown_calls") is not None
+
+    app.after_commit(lambda: None)
+    with shop.running(app):
+        eventually(is_reported)
+        with fail_command(admin, app_name=shop.name, commands=["find"], errorCode=8000):
+            eventually(lambda: not is_reported())
+        eventually(is_reported)
+        assert "the gauges are not updated" not in caplog.text
+
+        database.saferetry_redriven.insert_one({"_id": "edited", "at": None})
+        eventually(lambda: "the gauges are not updated: TypeError" in caplog.text)
+        assert not is_reported()
+        database.saferetry_redriven.delete_many({})
+        eventually(is_reported)
+
+
+def test_letters_still_count_as_waiting_while_kafka_cannot_be_asked(shop, app, gauge, monkeypatch):
+    def refuse(*_):
+        raise KafkaException(KafkaError(KafkaError.TOPIC_AUTHORIZATION_FAILED))
+
+    monkeypatch.setattr("saferetry._health.log_starts.log_ranges", refuse)
+    add_handler(shop, app, dead_letters=shop.dead)
+    produce(shop, "bad")
+    with shop.running(app):
+        eventually(lambda: shop.db.saferetry_progress.find_one({"next": 1, "dead": None}))
+        eventually(lambda: letters(gauge, shop) == [1, 0])
 
 
 def test_a_sample_reads_no_letter_that_has_been_dealt_with(shop, app, gauge, database):

@@ -159,3 +159,8 @@ def test_the_users_callback_runs_after_saferetrys(as_settings):
 def test_an_unknown_setting_is_named(role):
     with pytest.raises(ConfigurationError, match=r"invalid Kafka settings: .*no\.such"):
         BUILDERS[role](KafkaConfig("shop", {**SERVERS, "no.such": 1}))
+
+
+def test_an_unknown_offset_reset_is_refused():
+    with pytest.raises(ConfigurationError, match="earliest, latest or error, not 'first'"):
+        KafkaConfig("shop", {**SERVERS, "auto.offset.reset": "first"})

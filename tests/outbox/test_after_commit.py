@@ -8,6 +8,7 @@ import sys
 import threading
 
 import pytest
+from bson import DBRef
 
 from saferetry import App, AsyncMongoClient, MongoClient, events
 from saferetry._base.steps import run
@@ -136,6 +137,38 @@ async def test_workers_wait_out_an_outage_and_lost_replies(service, admin, comma
             end()
             await until(lambda: not pending(service) and service.app.status())
     assert sent == [1]
+
+
+@sync_only
+async def test_a_failed_call_that_cannot_be_postponed_runs_again_after_its_lease(service, admin):
+    keys = []
+    refusal = fail_command(admin, app_name=service.app.name, commands=["update"], errorCode=13)
+
+    @service.app.after_commit(lease=3_600)
+    def send(idempotency_key):
+        keys.append(idempotency_key)
+        if len(keys) == 1:
+            raise OSError
+
+    await committing(service)(send)
+    with refusal:
+        async with running(service) as until:
+            await until(lambda: any(each.command_name == "update" for each in service.log.failures))
+            (call,) = pending(service, error=None)
+            service.plain_db.saferetry_outbox.update_one({}, {"$set": {"due": LONG_AGO}})
+            await until(lambda: not pending(service))
+    assert keys == 2 * [call["id"]]
+
+
+@sync_only
+async def test_an_argument_that_is_nested_too_deeply_within_a_dbref_is_refused(service):
+    nested = []
+    for _ in range(110):
+        nested = [nested]
+    send = service.app.after_commit(lambda _reference: None)
+    with pytest.raises(ValueError, match="nested deeper"):
+        await committing(service)(send, DBRef("orders", 7, lines=nested))
+    assert not pending(service)
 
 
 @sync_only

@@ -1,7 +1,9 @@
 """The outbox in metrics, traces and the doctor."""
 
+import pytest
 from bson import Timestamp
 from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.trace import StatusCode
 from prometheus_client import CollectorRegistry
 
 from saferetry import metrics
@@ -12,6 +14,7 @@ from saferetry._registry import registry_of
 from saferetry.testing import drain
 from tests.outbox.running import committing, pending, running
 from tests.runtime.test_telemetry import finished_spans
+from tests.support import fail_command
 from tests.support.driving import done
 from tests.support.service import sync_only
 
@@ -36,6 +39,34 @@ async def test_gauges_show_the_backlog_during_a_run(service, monkeypatch):
         await until(lambda: gauge("items", kind="messages") == 1)
         assert gauge("oldest_seconds") > 3_600
     assert gauge("oldest_seconds") is None
+
+
+@sync_only
+async def test_gauges_vanish_while_the_backlog_cannot_be_measured(service, admin, monkeypatch):
+    monkeypatch.setattr("saferetry.events._listeners", set())
+    monkeypatch.setattr("saferetry._outbox.backlog._SAMPLE_INTERVAL", 0.05)
+    registry = CollectorRegistry()
+    metrics.to_prometheus(registry)
+    name = service.app.name
+    service.app.after_commit(lambda: None)
+
+    def oldest():
+        return registry.get_sample_value("saferetry_outbox_oldest_seconds", {"app": name})
+
+    async with running(service) as until:
+        await until(lambda: oldest() == 0)
+        with fail_command(admin, app_name=name, commands=["aggregate"], errorCode=13):
+            await until(lambda: oldest() is None)
+        await until(lambda: oldest() == 0)
+
+
+async def test_a_failed_call_ends_its_span_with_the_error_and_is_kept(service, finished_spans):
+    await committing(service)(service.app.after_commit(name="send")(lambda: 1 / 0))
+    with pytest.raises(ZeroDivisionError):
+        await done(drain(service.app))
+    (span,) = finished_spans()
+    assert (span.name, span.status.status_code) == ("process send", StatusCode.ERROR)
+    assert pending(service, call="send")
 
 
 async def test_messages_and_calls_continue_the_handlers_trace(service, finished_spans):
