@@ -1,7 +1,6 @@
 """No transaction stays open on a shard when its mongos dies, restarts or goes silent."""
 
 import asyncio
-from contextlib import suppress
 from contextvars import Context
 
 import pytest
@@ -168,13 +167,16 @@ async def test_statement_that_a_mongos_holds_is_stopped_there(service, cluster, 
     async def handle(key):
         await service.db.c.update_one(ON_B, INCREMENT)
 
-    delay = {"blockConnection": True, "blockTimeMS": 3_000}  # as for a shard that is restarting
+    # As for a shard that is restarting. Only a kill ends the wait in time.
+    delay = {"blockConnection": True, "blockTimeMS": 2_000 * PATIENCE}
     with fail_command(cluster.admin, app_name=service.app.name, commands=["update"], **delay):
         call = asyncio.ensure_future(handle("k"))
         await service.wait_until(is_held)
         ports.reverse()  # any further command goes to the other mongos, unless it is directed
+        for _ in range(10):  # Python 3.11 loses a cancellation until the driver has left the send
+            await asyncio.sleep(0)
         call.cancel()
-        with suppress(asyncio.CancelledError):
+        with pytest.raises(asyncio.CancelledError):
             await call
         await service.wait_until(lambda: not is_held())
     assert left_open() == []

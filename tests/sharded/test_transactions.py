@@ -95,7 +95,10 @@ async def test_dead_worker_is_reaped_on_any_mongos(
     assert service.stored() == [1, 2, 3]
 
 
-async def test_failed_nested_call_releases_its_lock_on_another_shard(service, stock):
+@pytest.mark.parametrize("lost_aborts", [0, 1])
+async def test_failed_nested_call_releases_its_lock_on_another_shard(service, stock, lost_aborts):
+    """After a lost abort, a replay confirms what the call has read, and takes the lock again."""
+
     @service.once()
     async def inner(key):
         await done(service.db.c.update_one(ON_B, INCREMENT))
@@ -113,8 +116,9 @@ async def test_failed_nested_call_releases_its_lock_on_another_shard(service, st
         await done(service.db.c.find_one(ON_A))  # replays the transaction
         Context().run(write_on_b)
 
+    service.proxy.arm(command="abortTransaction", times=lost_aborts)
     await done(outer("k"))
-    assert service.stored("n") == [1, 5]
+    assert (service.stored("n"), service.proxy.hits) == ([1, 5], lost_aborts)
 
 
 async def test_snapshot_read_concern_gives_one_view_of_all_shards(service, stock):
