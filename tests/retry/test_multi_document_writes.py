@@ -60,6 +60,7 @@ NOT_IDEMPOTENT: dict[str, Callable[[Any], Any]] = {
     "$push of the time as text": lambda c: c.update_many(
         ALL, {"$push": {"log": now().isoformat()}}
     ),
+    "$push of text that resembles a date": update_all({"$push": {"log": "2024-A17"}}),
     "$push of the time as a number": lambda c: c.update_many(ALL, {"$push": {"log": time.time()}}),
     "a bulk that inserts": lambda c: c.bulk_write(
         [InsertOne({"n": 5}), UpdateMany(ALL, {"$set": {"t": 2}})]
@@ -205,10 +206,18 @@ async def test_new_object_ids_in_a_filter_distinguish_writes(store: Store) -> No
 # Fails with BadValue (2) if `log` is not an array. The server uses the same code for an update that
 # it cannot parse.
 APPEND = {"$push": {"log": 1}}
+CIRCULAR: dict[str, Any] = {}
+CIRCULAR["self"] = CIRCULAR
 PARTLY_APPLIED: dict[str, Callable[[Any], Any]] = {
     "fails at the second document": lambda c: c.update_many(ALL, {**INCREMENT, **APPEND}),
     "fails at the second document in a bulk": lambda c: c.bulk_write(
         [UpdateMany(ALL, {**INCREMENT, **APPEND})]
+    ),
+    "fails at the second document with variables": lambda c: c.update_many(
+        {"$expr": {"$eq": ["$t", "$$t"]}}, {**INCREMENT, **APPEND}, let={"t": 1}
+    ),
+    "a later operation contains itself": lambda c: c.bulk_write(
+        [UpdateMany(ALL, INCREMENT), InsertOne({"n": CIRCULAR})]
     ),
     "a later operation fails": lambda c: c.bulk_write(
         [UpdateMany(ALL, INCREMENT), UpdateOne({"_id": 1}, APPEND)]
@@ -343,3 +352,16 @@ async def test_retry_is_refused_after_a_server_error_with_an_unknown_outcome(
             lambda: orders.update_many(ALL, INCREMENT), Exception, 2
         )
     assert error_names[1:] == ["RetryRefusedError"]
+
+
+async def test_retry_is_refused_if_the_check_for_a_partial_effect_fails(store: Store) -> None:
+    store.direct.update_one({"_id": 1}, {"$set": {"log": "text"}})
+    write = partial(store.orders().update_many, ALL, {**INCREMENT, **APPEND})
+    store.proxy.arm(command="update", mode="cut", skip=1)
+    assert await retry_in_caller(write, Exception, 2) == ["WriteError", "RetryRefusedError"]
+    assert (store.proxy.hits, store.values()) == (1, [1, 0, 0])
+
+
+async def test_malformed_update_gets_the_servers_error_each_time(store: Store) -> None:
+    write = partial(store.orders().update_many, ALL, {"$inc": 1})
+    assert await retry_in_caller(write, Exception, 2) == ["WriteError"] * 2

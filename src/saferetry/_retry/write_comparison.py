@@ -153,7 +153,8 @@ class FailedStatements:
                     for name, value in content.items()
                 }
         except RecursionError:
-            content = {}  # it cannot be encoded either
+            # It cannot be encoded either. Its times were collected to an arbitrary depth.
+            content, times = {"is_too_deep": True}, []
         digest = _digest([write.kind, *write.namespace, content], codec)
         is_blank = all(value is _TIME for value in content.values())
         return _Fingerprint(digest, tuple(times), own_id, is_blank)
