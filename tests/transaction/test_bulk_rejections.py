@@ -3,11 +3,13 @@
 import random
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import pytest
 from pymongo import DeleteOne, InsertOne, UpdateMany, UpdateOne
-from pymongo.errors import BulkWriteError, ClientBulkWriteException
+from pymongo.errors import BulkWriteError, ClientBulkWriteException, OperationFailure
 
 from tests.support import eventually, fail_command
 from tests.support.driving import done
@@ -209,3 +211,43 @@ async def test_bulk_write_ends_although_the_indexes_cannot_be_listed(service, ad
     with fail_command(admin, app_name=service.app.name, commands=["listIndexes"], errorCode=13):
         await compare_with_pymongo(service, [*FIRST_REJECTIONS, *OTHERS])
     assert service.log.sends("listIndexes") == 1
+
+
+async def test_values_of_arrays_and_embedded_documents_collide_as_on_the_server(service):
+    prepare(service, ["a"], [{"_id": 1, "a": [1, 2]}])
+    values = [{"x": 1}, [2, 3], [3, 4], 4, {"x": 1.0}]
+    colliding = inserts({"_id": 10 + n, "a": value} for n, value in enumerate(values))
+    await compare_with_pymongo(service, [*FIRST_REJECTIONS, *colliding, *OTHERS])
+
+
+async def test_rejections_after_the_creation_of_a_collection_are_all_found(service):
+    def create(collection: Any) -> Any:
+        database = collection.database
+        return database.create_collection(collection.name, validator=VALIDATOR, check_exists=False)
+
+    await compare_with_pymongo(service, [*FIRST_REJECTIONS, *OTHERS], before=create)
+
+
+async def test_error_that_only_the_search_meets_changes_nothing(service, admin):
+    prepare(service, [], [])
+    rejected = fail_command(
+        admin, app_name=service.app.name, commands=["insert"], times=1, errorCode=2
+    )
+    with ExitStack() as stack:
+        reject_next = partial(stack.enter_context, rejected)
+        service.proxy.arm(b"\x00c\x00", "delay", command="listIndexes", on_hit=reject_next)
+        await compare_with_pymongo(service, [*FIRST_REJECTIONS, *OTHERS])
+    assert 2 in [event.failure.get("code") for event in service.log.failures]
+
+
+async def test_operation_without_a_filter_gets_the_servers_error_after_a_search(service):
+    prepare(service, [], [])
+
+    @service.once()
+    async def handle(key: str) -> None:
+        operations = [*FIRST_REJECTIONS, (UpdateOne, None, {"$set": {"n": 1}})]
+        await done(through_collection(service.db.c, operations))
+
+    with pytest.raises(OperationFailure, match=r"updates\.q"):
+        await done(handle("k"))
+    assert service.runs == 1

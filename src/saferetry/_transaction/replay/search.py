@@ -148,7 +148,7 @@ def _keys_of(
     """Return the entries of unique indexes that a write may use or free; None if unknown."""
     document = write.statement
     if write.kind != "insert":
-        document = write.statement["q"]
+        document = write.statement["q"] or {}  # the driver leaves None to the server
         if len(indexes) > 1 or "_id" not in document or "collation" in write.statement:
             return None
     keys: list[Hashable] = []
