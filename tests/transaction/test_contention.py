@@ -15,6 +15,7 @@ from saferetry import events
 from saferetry._base.steps import Wakeup
 from saferetry._transaction.cleanup import SessionCleanup
 from saferetry._transaction.queues import QUEUES
+from saferetry._transaction.sender import StatementSender
 from saferetry.errors import TransactionUsageError
 from tests.support import PATIENCE, eventually
 from tests.support.driving import done
@@ -253,6 +254,35 @@ async def test_call_that_has_the_document_is_not_sent_behind_those_that_wait_for
     calls.append(await start(service, lambda: counting(service, order)(0)))
     await asyncio.gather(*calls)
     assert order == ["twice", 0]
+
+
+async def test_conflict_with_a_queue_has_details_like_the_servers(service, monkeypatch):
+    """It is the error of a call whose time runs out in the queue."""
+    errors = []
+    schedule_replay = StatementSender.schedule_replay
+
+    def record(sender, error):
+        errors.append(error)
+        schedule_replay(sender, error)
+
+    monkeypatch.setattr(StatementSender, "schedule_replay", record)
+    with locked_elsewhere(service):
+        calls = await queue_up(service, counting(service), range(2))
+    await asyncio.gather(*calls)
+    assert any("other calls are writing" in str(error) for error in errors)
+    assert {error.details.get("code") for error in errors} == {112}
+
+
+async def test_missing_filter_gets_the_servers_error_while_others_wait(service):
+    @service.once()
+    async def malformed(key):
+        await done(service.db.totals.bulk_write([UpdateOne(None, INCREMENT)]))
+
+    with locked_elsewhere(service):
+        calls = await queue_up(service, counting(service), [0])
+        with pytest.raises(OperationFailure, match=r"updates\.q"):
+            await done(malformed(1))
+    await asyncio.gather(*calls)
 
 
 async def test_bad_filter_gets_the_drivers_error_while_others_wait(service):

@@ -118,9 +118,9 @@ class Contention:
         if not documents or self._holds(documents):
             return
         if (others := written.exclude_from(documents)) and self._must_wait_for(others, budget):
-            error = QueuedWriteError(
-                "other calls are writing the same document", Code.WRITE_CONFLICT.value, {}
-            )
+            message, code = "other calls are writing the same document", Code.WRITE_CONFLICT.value
+            details = {"errmsg": message, "code": code, "codeName": "WriteConflict"}
+            error = QueuedWriteError(message, code, details)
             error.documents = documents
             raise error
 
