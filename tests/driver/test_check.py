@@ -29,6 +29,15 @@ def test_missing_driver_attribute_is_reported_with_the_pymongo_version(
         check.check_driver()
 
 
+@pytest.mark.parametrize("path", ["not_there:BaseObject", "common:NotThere"])
+def test_missing_driver_module_or_class_is_reported(
+    monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    monkeypatch.setitem(check._SHARED_NAMES, path, "_name")
+    with pytest.raises(DriverMismatchError, match=f"lacks {path}, which saferetry needs"):
+        check.check_driver()
+
+
 def private_names_in(node: ast.AST) -> list[str]:
     """Return the private attribute, method or imported name that a node stands for, if any."""
     match node:

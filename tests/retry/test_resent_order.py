@@ -2,15 +2,19 @@
 
 import datetime as dt
 import threading
+from functools import partial
 
 import pytest
 from bson import Decimal128, Int64, Regex
 from bson.codec_options import DEFAULT_CODEC_OPTIONS
-from pymongo import UpdateOne
+from pymongo import ReplaceOne, UpdateOne
 from pymongo.collation import Collation
+from pymongo.errors import AutoReconnect
 
 from saferetry import App
 from saferetry._driver.bulk import Namespace, WriteOperation
+from saferetry._driver.resend import Resend
+from saferetry._retry import no_ops
 from saferetry._retry.document_keys import group_by, key_of
 from tests.support import PATIENCE, Fault, eventually
 from tests.support.driving import done
@@ -103,3 +107,35 @@ async def test_late_copy_of_a_no_op_undoes_a_later_write_except_in_a_handler(
     may_arrive.set()
     eventually(lambda: updates_received() > before and not store.running())
     eventually(lambda: store.values()[0] == expected)
+
+
+def gap_then_increment():
+    """Return a write that matches nothing, and one after which it would."""
+    return [ReplaceOne({"n": 1}, {"n": 9}), UpdateOne({"_id": 0}, {"$inc": {"n": 1}})]
+
+
+async def test_bulk_write_is_not_resent_if_its_no_ops_might_split_the_batch(store, monkeypatch):
+    monkeypatch.setattr(no_ops, "_COMMAND_OVERHEAD", 48_000_000)
+    store.proxy.arm(command="update")
+    with pytest.raises(AutoReconnect, match="use smaller bulk writes"):
+        await done(store.orders().bulk_write(gap_then_increment()))
+    assert store.values() == [1, 0, 0]
+
+
+async def test_bulk_write_is_not_resent_if_the_server_does_not_list_what_it_has_applied(
+    store, monkeypatch
+):
+    probe = Resend.probe
+
+    def probe_older_server(*args, **kwargs):
+        reply = yield from probe(*args, **kwargs)
+        reply.pop("retriedStmtIds", None)
+        return reply
+
+    monkeypatch.setattr(Resend, "probe", probe_older_server)
+    as_through_mongos = partial(no_ops._probe_with_no_ops, first_id=0)
+    monkeypatch.setattr(no_ops, "_probe_with_unknown_operator", as_through_mongos)
+    store.proxy.arm(command="update")
+    with pytest.raises(AutoReconnect, match="did not tell which operations"):
+        await done(store.orders().bulk_write(gap_then_increment()))
+    assert store.values() == [1, 0, 0]

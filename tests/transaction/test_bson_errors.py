@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from bson.codec_options import CodecOptions
 from bson.datetime_ms import DatetimeMS
 from bson.errors import InvalidBSON, InvalidDocument
 from pymongo import InsertOne, UpdateOne
@@ -73,3 +74,22 @@ async def test_write_with_an_undecodable_reply_is_committed(service):
 
     await done(handle("k"))
     assert service.plain_db.c.count_documents({"n": 1}) == 1
+
+
+async def test_write_whose_reply_the_document_class_rejects_is_committed(service):
+    class WithoutNulls(dict):
+        def __setitem__(self, name: str, value: object) -> None:
+            if value is None:
+                raise ValueError(name)
+            super().__setitem__(name, value)
+
+    @service.once()
+    async def handle(key: str) -> None:
+        collection = service.db.get_collection("c", CodecOptions(WithoutNulls))
+        with pytest.raises(ValueError, match="value"):
+            await done(collection.find_one_and_update({"_id": 1}, {"$inc": {"n": 1}}, upsert=True))
+        await service.insert("last", "others")
+
+    service.proxy.arm(b"last")  # a replay without the upsert would lose it
+    await done(handle("k"))
+    assert service.stored("n") == [1]

@@ -203,3 +203,21 @@ async def test_transaction_too_large_fails_the_call_even_if_caught(service):
         await done(handle("k"))
     assert "do less in one call" in caught.value.__notes__[0]
     assert service.stored() == []
+
+
+@pytest.mark.usefixtures("replay_disabled")
+async def test_caught_failure_of_a_nested_call_that_cannot_be_undone_fails_the_call(service):
+    @service.once()
+    async def nested(key):
+        await service.insert("half")
+        raise HandlerError
+
+    @service.once()
+    async def handle(key):
+        await service.insert(key)
+        with suppress(HandlerError):
+            await done(nested(key))
+
+    with pytest.raises(HandlerError):
+        await done(handle("k"))
+    assert service.stored() == []

@@ -1,7 +1,8 @@
 """Commits that are aborted, rejected or delayed, or whose outcome is unknown."""
 
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 
+import bson
 import pytest
 from pymongo.errors import OperationFailure
 
@@ -90,3 +91,42 @@ async def test_write_concern_timeout_duplicates_no_write(service):
             await done(handle(command))
         assert service.stored("n", "totals") == [2 + number]
         assert service.runs == 2 + number
+
+
+async def test_unconfirmed_write_concern_of_the_client_is_reported(service, driven_clock):
+    """The driver retries a commit with majority, so its success says nothing about `w=2`."""
+    handle = counting_handler(service)
+    await done(handle("first"))
+    service.connect(w=2)
+    w_2 = bson.encode({"w": 2})[4:-1]
+    service.proxy.arm(
+        w_2, "cut", times=9, command="commitTransaction", on_hit=lambda: driven_clock.advance(20)
+    )
+    with pytest.raises(OperationFailure, match="interrupted repeatedly") as caught:
+        await done(handle("k"))
+    assert "majority-committed" in caught.value.__notes__[0]
+    assert service.proxy.hits == 2
+    assert await done(handle("k")) == "did k"
+    assert service.stored("n", "totals") == [2]
+
+
+@pytest.mark.parametrize("can_create", [True, False])
+async def test_commit_that_needs_a_collection_tolerates_only_that_it_exists(
+    service, admin, monkeypatch, can_create
+):
+    """A commit across shards is rejected like this if the transaction has created a collection."""
+    monkeypatch.setattr("saferetry._transaction.replay.log.is_from_mongos", lambda _: True)
+    service.plain_db.create_collection("c", validator={"key": {"$type": "string"}})
+    handle = counting_handler(service)
+    await done(handle("first"))
+    rejected = fail_command(
+        admin,
+        app_name=service.app.name,
+        commands=["commitTransaction", "create"],
+        times=1 if can_create else 2,
+        errorCode=263,
+    )
+    with rejected, nullcontext() if can_create else pytest.raises(OperationFailure):
+        await done(handle("k"))
+    assert "create" in [event.command_name for event in service.log.failures]
+    assert (service.runs, service.stored("n", "totals")) == (2, [1 + can_create])

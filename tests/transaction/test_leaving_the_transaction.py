@@ -16,7 +16,7 @@ from saferetry._transaction.commit import TransactionCommitter
 from saferetry._transaction.queues import QUEUES
 from saferetry.errors import TransactionUsageError
 from saferetry.testing import deliver_twice, feed_async
-from tests.support import PATIENCE, fail_command
+from tests.support import PATIENCE, eventually, fail_command
 from tests.support.driving import done
 from tests.support.service import async_only
 
@@ -520,3 +520,23 @@ async def test_the_servers_refusal_names_the_way_out(service):
 
     with pytest.raises(OperationFailure, match=REMEDY):
         await done(handle("k"))
+
+
+@pytest.mark.usefixtures("replay_disabled")
+async def test_a_handler_that_is_too_large_to_replay_keeps_its_locks(service, monkeypatch, caplog):
+    monkeypatch.setattr("saferetry._transaction.outside._PATIENCE", 0.01)
+
+    @service.once()
+    async def handle(key):
+        await service.insert(key)
+        with outside_transaction():
+            await service.insert("slow")
+
+    def hold_until_warned():
+        eventually(lambda: warnings_in(caplog, "is slow"))
+
+    service.proxy.arm(b"slow", "delay", on_hit=hold_until_warned)
+    await done(handle("k"))
+    assert warnings_in(caplog, "too large to replay, and keeps its locks")
+    assert service.log.sends("killSessions") == 0
+    assert (service.runs, service.stored()) == (1, ["k", "slow"])

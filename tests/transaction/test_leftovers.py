@@ -9,9 +9,12 @@ from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
+from bson import Binary
 from pymongo.errors import BulkWriteError, DuplicateKeyError
 
 from saferetry._base.error_codes import Code
+from saferetry._retry.client_state import state_of
+from saferetry._retry.unreleased import kill_later
 from tests.support import fail_command
 from tests.support.driving import done
 from tests.support.handlers import HandlerError
@@ -142,3 +145,13 @@ async def test_statements_are_freed_when_the_call_returns(service, event):
     service.log.clear()
     assert service.runs == (2 if event == "rerun" else 1)
     assert [reference() for reference in references] == [None] * 3 * service.runs
+
+
+async def test_unreleased_sessions_are_forgotten_once_the_server_has_ended_them(
+    service, driven_clock
+):
+    sessions = [Binary.from_uuid(uuid4()) for _ in range(3)]
+    for session in sessions:
+        kill_later(service.client, session)
+        driven_clock.advance(50)
+    assert list(state_of(service.client).unreleased) == sessions[1:]

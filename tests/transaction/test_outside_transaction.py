@@ -1,6 +1,7 @@
 """Operations in a handler that run outside its transaction."""
 
 import threading
+from contextlib import suppress
 from typing import Any
 
 import gridfs
@@ -123,3 +124,19 @@ async def test_drivers_internal_reads_run_outside_the_transaction(service):
         )("k")
     # Two lookups of the idempotency record, and the handler's own read. A retry adds more.
     assert len(keys) == len(finds) >= 3
+
+
+async def test_forbidden_index_creation_fails_the_call_even_if_caught(service, admin):
+    @service.once()
+    async def handle(key: str) -> None:
+        await service.insert(key)
+        with suppress(OperationFailure):
+            await done(service.db.c.create_index(key, unique=True, sparse=True))
+
+    await done(handle("first"))
+    forbidden = fail_command(
+        admin, app_name=service.app.name, commands=["createIndexes"], errorCode=13
+    )
+    with forbidden, pytest.raises(OperationFailure) as caught:
+        await done(handle("k"))
+    assert (caught.value.code, service.stored()) == (13, ["first"])

@@ -1,13 +1,17 @@
 """Sessions and transactions that a handler's own code starts join the handler's transaction."""
 
 import asyncio
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
+from contextvars import copy_context
 
 import pytest
-from pymongo.errors import DuplicateKeyError, InvalidOperation
+from pymongo.errors import DuplicateKeyError, InvalidOperation, OperationFailure
 
+from saferetry._transaction.transaction import ServerTransaction
 from saferetry.errors import TransactionUsageError
+from tests.support import PATIENCE, fail_command
 from tests.support.driving import done
 from tests.support.service import async_only, sync_only
 from tests.support.sessions import entered, own_transaction
@@ -241,3 +245,95 @@ async def test_other_kinds_of_operation_join_and_an_older_cursor_continues(servi
         with pytest.raises(LookupError):
             await done(handle("k"))
     assert service.stored() == []
+
+
+@async_only
+@pytest.mark.usefixtures("driven_clock")
+async def test_write_that_waits_for_a_transaction_which_waits_for_it_times_out(service):
+    service.connect(handler_retry_ms=3_000)
+    has_begun, may_end = asyncio.Event(), asyncio.Event()
+
+    async def background():
+        async with own_transaction(service.client) as session:
+            await insert(service, "inner", session)
+            has_begun.set()
+            await may_end.wait()
+
+    @service.once()
+    async def handle(key):
+        task = asyncio.create_task(background())
+        await has_begun.wait()
+        with pytest.raises(TimeoutError, match="waits for another nested call or transaction"):
+            await service.insert("blocked")
+        may_end.set()
+        await task
+
+    await handle("k")
+    assert service.stored() == ["inner"]
+
+
+@async_only
+@pytest.mark.parametrize("commits", [True, False])
+async def test_transaction_started_during_the_commit_runs_alone_only_if_that_succeeds(
+    service, admin, commits
+):
+    tasks = []
+    is_committing, is_starting = threading.Event(), threading.Event()
+
+    def hold_commit():
+        is_committing.set()
+        is_starting.wait(PATIENCE)
+
+    async def background():
+        await service.wait_until(is_committing.is_set)
+        is_starting.set()
+        async with own_transaction(service.client) as session:
+            await insert(service, "late", session)
+
+    @service.once()
+    async def handle(key):
+        await service.insert(key)
+        tasks.append(asyncio.create_task(background()))
+
+    service.proxy.arm(command="commitTransaction", mode="delay", on_hit=hold_commit)
+    if commits:
+        await handle("k")
+        await tasks[0]
+    else:
+        rejected = fail_command(
+            admin, app_name=service.app.name, commands=["commitTransaction"], times=1, errorCode=2
+        )
+        with rejected, pytest.raises(OperationFailure):
+            await handle("k")
+        with pytest.raises(TransactionUsageError, match="let it wait for its tasks"):
+            await tasks[0]
+    assert service.stored() == ["k", "late"] * commits
+
+
+@sync_only
+async def test_half_of_a_transaction_begun_just_before_the_commit_is_not_committed(
+    service, monkeypatch
+):
+    contexts, sessions = [], []
+    commit = ServerTransaction.commit
+
+    def begin():
+        sessions.append(service.client.start_session())
+        sessions[0].start_transaction()
+        service.db.c.insert_one({"_id": "half"}, session=sessions[0])
+
+    def overtaken_commit(transaction):
+        if not sessions:
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(contexts[0].run, begin).result()
+        return commit(transaction)
+
+    @service.once()
+    async def handle(key):
+        await service.insert(key)
+        contexts.append(copy_context())
+
+    monkeypatch.setattr(ServerTransaction, "commit", overtaken_commit)
+    handle("k")
+    sessions[0].end_session()
+    assert (service.runs, service.stored()) == (2, ["k"])

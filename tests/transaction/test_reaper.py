@@ -3,7 +3,9 @@
 import os
 import threading
 import time
+from contextlib import ExitStack
 from contextvars import Context
+from functools import partial
 
 import pymongo
 import pytest
@@ -19,7 +21,7 @@ from saferetry._retry.reaper import (
     TransactionTag,
     reap_abandoned,
 )
-from tests.support import PATIENCE, fail_command
+from tests.support import PATIENCE, app_name, fail_command
 from tests.support.driving import done
 from tests.support.handler_process import abandon_transaction
 from tests.support.handlers import HandlerError
@@ -104,10 +106,10 @@ def reap(service, proxy, monkeypatch):
     """A function that searches with another client, for a call of the app that is blocked."""
     monkeypatch.setattr("saferetry._retry.reaper._REAP_INTERVAL", 0)
     monkeypatch.setattr("saferetry._retry.reaper._REAP_TIMEOUT", PATIENCE)
-    tag = TransactionTag.for_call(service.app.name, "0" * 32)
     with MongoClient(proxy().uri()) as client:
 
-        def search():
+        def search(app=service.app.name):
+            tag = TransactionTag.for_call(app, "0" * 32)
             assert Context().run(run, reap_abandoned(client, 5, tag))
 
         yield search
@@ -275,3 +277,41 @@ def test_tag_survives_encoding_and_lies_in_the_past():
 
 def test_tag_of_release_0_2_identifies_its_call():
     assert TransactionTag.decode(Timestamp(1, 7)).call == 7
+
+
+@pytest.mark.usefixtures("as_separate_processes", "reap")
+@pytest.mark.parametrize(("code", "is_reaped"), [(13, True), (24, False)], ids=["denied", "busy"])
+async def test_reaper_does_without_the_list_of_sessions_only_if_that_is_forbidden(
+    service, admin, proxy, monkeypatch, code, is_reaped
+):
+    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE", 0)
+    tag = TransactionTag.for_call(service.app.name, "0" * 32)
+    name = app_name()
+    rejected = fail_command(admin, app_name=name, commands=["aggregate"], errorCode=code)
+
+    @service.once()
+    async def handle(key):
+        await service.insert(key)
+        assert Context().run(run, reap_abandoned(client, 5, tag)) == is_reaped
+
+    with ExitStack() as stack:
+        reject = partial(Context().run, stack.enter_context, rejected)
+        route = proxy(b"$listLocalSessions", "delay", 1, on_hit=reject)
+        with MongoClient(route.uri(appName=name)) as client:
+            await done(handle("k"))
+    assert (route.hits, transactions(service)) == (1, 1 + is_reaped)
+
+
+@pytest.mark.usefixtures("as_separate_processes")
+async def test_idle_transaction_of_another_app_is_reaped_after_a_long_wait(
+    service, reap, monkeypatch
+):
+    monkeypatch.setattr("saferetry._retry.reaper.MAX_IDLE_OTHER_APP", 0)
+
+    @service.once()
+    async def handle(key):
+        await service.insert(key)
+        reap("another app")
+
+    await done(handle("k"))
+    assert (transactions(service), service.stored()) == (2, ["k"])

@@ -1,6 +1,7 @@
 """Operations that saferetry or the server refuses in a handler's transaction."""
 
 from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -8,6 +9,7 @@ from pymongo import WriteConcern
 from pymongo.errors import OperationFailure
 
 from saferetry import errors
+from tests.support import app_name, fail_command
 from tests.support.driving import done
 from tests.support.service import Service
 from tests.support.sessions import entered
@@ -79,3 +81,40 @@ async def test_refused_operation_fails_the_call_even_if_caught(
     ) in caught.value.__notes__[0]
     assert service.stored() == []
     assert service.runs == 1
+
+
+async def test_clients_whose_host_cannot_be_resolved_are_compared_by_name(service, monkeypatch):
+    def unknown_host(*_: object, **__: object) -> None:
+        raise OSError
+
+    resolver = SimpleNamespace(getaddrinfo=unknown_host, SOCK_STREAM=None)
+    monkeypatch.setattr("saferetry._driver.cluster_identity.socket", resolver)
+    other = service.api.client(service.proxy.uri(), connect=False)
+
+    @service.once()
+    async def handle(key: str) -> None:
+        await done(other[service.plain_db.name].c.insert_one({}))
+
+    with pytest.raises(errors.TransactionUsageError, match="another client of the same cluster"):
+        await done(handle("k"))
+    assert service.stored() == []
+
+
+async def test_write_of_a_client_whose_cluster_cannot_be_identified_is_not_sent(
+    service, admin, monkeypatch
+):
+    # As if the two clients were connected to different mongos.
+    monkeypatch.setattr("saferetry._driver.cluster_identity._share_a_server", lambda *_: False)
+    monkeypatch.setattr("saferetry._driver.cluster_identity.may_be_sharded", lambda _: True)
+    monkeypatch.setattr("saferetry._driver.cluster_identity._probed", {})
+    name = app_name()
+    other = service.api.client(service.proxy.uri(appName=name))
+
+    @service.once()
+    async def handle(key: str) -> None:
+        await done(other[service.plain_db.name].c.insert_one({}))
+
+    rejected = fail_command(admin, app_name=name, commands=["find"], times=1, errorCode=2)
+    with rejected, pytest.raises(OperationFailure) as caught:
+        await done(handle("k"))
+    assert (caught.value.code, service.stored()) == (2, [])

@@ -288,3 +288,52 @@ async def test_exhaust_cursor_continues_after_a_replay(service):
     await done(handle("k"))
     assert service.stored() == [*range(9)]
     assert "NetworkTimeout" not in [event.failure.get("errtype") for event in service.log.failures]
+
+
+async def test_handler_is_rerun_if_a_write_is_rejected_in_the_replay(service):
+    service.plain_db.c.insert_one({"_id": "taken"})
+
+    @service.once()
+    async def handle(key: str) -> str:
+        try:
+            await service.insert("seat", by="handler")
+        except DuplicateKeyError:
+            return "too late"
+        with suppress(DuplicateKeyError):
+            await service.insert("taken")
+        Context().run(service.plain_db.c.insert_one, {"_id": "seat", "by": "rival"})
+        return "reserved"
+
+    assert await done(handle("k")) == "too late"
+    assert (service.runs, service.stored("by")) == (2, ["rival", None])
+
+
+async def test_handler_is_rerun_if_a_bulk_write_is_too_large_to_log(service, monkeypatch):
+    monkeypatch.setattr("saferetry._transaction.replay.log._MAX_BULK_SIZE", 2)
+
+    @service.once()
+    async def handle(key: str) -> None:
+        await done(service.db.c.insert_many([{"n": number} for number in range(3)]))
+        await service.insert("last", "others")
+
+    service.proxy.arm(b"last")
+    await done(handle("k"))
+    assert (service.runs, service.stored("n")) == (2, [0, 1, 2])
+
+
+async def test_handler_is_rerun_if_what_it_has_read_cannot_be_compared(service):
+    class UnpicklableDecoder(DecimalDecoder):
+        def transform_bson(self, value: Decimal128) -> Any:
+            return lambda: value
+
+    options = CodecOptions[dict[str, Any]](type_registry=TypeRegistry([UnpicklableDecoder()]))
+    service.plain_db.c.insert_one({"_id": 1, "price": Decimal128("9.90")})
+
+    @service.once()
+    async def handle(key: str) -> None:
+        found = await done(service.db.get_collection("c", options).find_one())
+        await service.insert("last", "others", price=str(found["price"]()))
+
+    service.proxy.arm(b"last")
+    await done(handle("k"))
+    assert (service.runs, service.stored("price", "others")) == (2, ["9.90"])

@@ -1,14 +1,16 @@
 """Asyncio tasks that a handler starts, including those that outlive it."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from typing import Any
 
 import pytest
 
 from saferetry.errors import TransactionUsageError
 from tests.support import PATIENCE
-from tests.support.handlers import fails_early
-from tests.support.service import async_only
+from tests.support.handlers import HandlerError, fails_early
+from tests.support.service import async_only, sync_only
 
 
 @async_only
@@ -143,3 +145,75 @@ async def test_commit_waits_for_consecutive_writes_of_unawaited_tasks(service):
     await asyncio.gather(*tasks)
     assert service.log.names()[-1] == "commitTransaction"
     assert service.stored() == list(range(8))
+
+
+@async_only
+@pytest.mark.usefixtures("driven_clock")
+async def test_nothing_is_committed_if_a_tasks_nested_call_does_not_end(service):
+    service.connect(handler_retry_ms=2_000)
+    tasks = []
+    has_written = asyncio.Event()
+
+    @service.once()
+    async def stuck(key):
+        await service.insert("half")
+        has_written.set()
+        await asyncio.Event().wait()
+
+    @service.once()
+    async def handle(key):
+        await service.insert(key)
+        tasks.append(asyncio.create_task(stuck(key)))
+        await has_written.wait()
+
+    with pytest.raises(TimeoutError, match="another thread or task did not end"):
+        await handle("k")
+    tasks[0].cancel()
+    await asyncio.wait(tasks)
+    assert (service.stored(), service.records.count_documents({})) == ([], 0)
+
+
+@sync_only
+async def test_message_published_during_the_commit_is_refused(service):
+    contexts, refusals = [], []
+
+    def publish():
+        try:
+            contexts[0].run(service.app.publish, "topic", b"value")
+        except TransactionUsageError as exc:
+            refusals.append(exc)
+
+    @service.once()
+    async def handle(key):
+        await service.insert(key)
+        contexts.append(copy_context())
+
+    service.proxy.arm(command="commitTransaction", mode="delay", on_hit=publish)
+    handle("k")
+    assert "nothing will be sent" in str(*refusals)
+    assert service.stored() == ["k"]
+
+
+@sync_only
+async def test_thread_of_a_failed_nested_call_cannot_write_with_another_client(service, caplog):
+    other = service.api.client(service.proxy.uri())[service.plain_db.name]
+    contexts = []
+
+    @service.once()
+    async def nested(key):
+        contexts.append(copy_context())
+        raise HandlerError
+
+    @service.once()
+    async def handle(key):
+        with pytest.raises(HandlerError):
+            nested(key)
+        with ThreadPoolExecutor(1, "straggler") as pool:
+            late = pool.submit(contexts[0].run, other.c.insert_one, {"_id": "late"})
+        with pytest.raises(TransactionUsageError, match="let it wait for its tasks"):
+            late.result()
+        await service.insert(key)
+
+    handle("k")
+    assert service.stored() == ["k"]
+    assert "the thread straggler_0 was started in the handler" in caplog.text
