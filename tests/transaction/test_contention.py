@@ -198,7 +198,9 @@ async def test_wait_ends_at_the_calls_deadline(service, limit):
 
 @async_only
 @pytest.mark.parametrize("cancelled", [0, 1])
-async def test_cancelled_call_leaves_the_queue(service, cancelled):
+async def test_cancelled_call_leaves_the_queue_and_reports_its_wait(service, cancelled, request):
+    seen = []
+    request.addfinalizer(events.listen(seen.append))
     with locked_elsewhere(service):
         calls = await queue_up(service, counting(service), range(3))
         call = calls.pop(cancelled)
@@ -206,6 +208,7 @@ async def test_cancelled_call_leaves_the_queue(service, cancelled):
             call.cancel()
             await asyncio.wait([call], timeout=0.1)
         assert queued() == 2
+        assert [event.kind for event in seen].count("contended") == 1
     await asyncio.gather(*calls)
     assert service.stored("n", "totals") == [0, 2]
 
