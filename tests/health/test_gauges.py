@@ -10,6 +10,7 @@ from confluent_kafka import KafkaError, KafkaException, Producer, TopicPartition
 from pymongo.server_api import ServerApi
 
 from saferetry import App, MongoClient
+from saferetry._consumer.offsets.in_flight import note_in_flight
 from saferetry.errors import SafeRetryError
 from tests.cli.inspected import REFERENCE
 from tests.cli.runner import run_cli
@@ -81,6 +82,11 @@ def test_the_time_in_flight_outlives_the_process(shop, gauge, database, expose, 
     def seconds():
         return gauge("consumer_in_flight_seconds", topic=shop.name, partition="0")
 
+    def note_and_tell(*arguments):
+        yield from note_in_flight(*arguments)
+        has_noted.set()
+
+    has_noted = threading.Event()
     offsets = database.saferetry_progress
     an_hour_ago = dt.datetime.now(dt.UTC) - dt.timedelta(hours=1)
     producer = Producer({"bootstrap.servers": shop.kafka.address})
@@ -92,7 +98,12 @@ def test_the_time_in_flight_outlives_the_process(shop, gauge, database, expose, 
             assert seconds() > 0
         assert status(shop)["problems"] == {}  # it is only slow so far
         offsets.update_one({"row": 0}, {"$set": {"in_flight.0.since": an_hour_ago}})
+        monkeypatch.setattr(
+            "saferetry._consumer.polling.slow_messages.note_in_flight", note_and_tell
+        )
         with start_process():
+            assert has_noted.wait(PATIENCE)  # this process has found the message slow too
+            assert "message_stuck" in status(shop)["problems"]
             eventually(lambda: (seconds() or 0) >= 3600)
             report = status(shop)
             assert report["topics"][0]["partitions"][0]["oldest"] >= 1800
