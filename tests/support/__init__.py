@@ -50,15 +50,21 @@ def app_name() -> str:
     return random_name("app")
 
 
-def eventually(predicate: Callable[[], T], timeout: float = PATIENCE, interval: float = 0.01) -> T:
+def eventually(
+    predicate: Callable[[], T], timeout: float = PATIENCE, interval: float | None = None
+) -> T:
     """Call `predicate` every `interval` seconds until it returns a truthy value, and return that.
+
+    By default the interval grows from 10 to 50 ms, because most predicates query a server, and
+    the tests that wait would take the processor from those that work.
 
     Raises:
         AssertionError: `timeout` seconds passed first. The message includes the last value.
     """
-    deadline = time.monotonic() + timeout
+    started = time.monotonic()
     while not (value := predicate()):
-        if time.monotonic() > deadline:
+        waited = time.monotonic() - started
+        if waited > timeout:
             raise AssertionError(f"not true after {timeout:g} s, last value {value!r}")
-        time.sleep(interval)
+        time.sleep(min(max(waited / 10, 0.01), 0.05) if interval is None else interval)
     return value
