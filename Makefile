@@ -103,7 +103,9 @@ mongod: $(VENV)/.dev
 	@$(BIN)/python -m saferetry._demo.binaries
 
 # pytest comes last, so that its closing line is the last thing seen.
-test: mongod lint packages pytest
+test: mongod
+	$(MAKE) --no-print-directory --jobs 2 --output-sync=recurse lint packages
+	$(MAKE) --no-print-directory pytest
 
 test-fast: $(VENV)/.dev
 	$(BIN)/pytest -m "not server" $(PYTEST_ARGS)
