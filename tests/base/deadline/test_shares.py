@@ -1,6 +1,5 @@
 """The poll interval is shared by the work: a bulk write gets a share for each operation."""
 
-import time
 from contextlib import nullcontext, suppress
 
 import pytest
@@ -127,19 +126,19 @@ async def test_bulk_write_does_not_revive_a_deadline_that_has_stopped_a_write(se
 
 
 @pytest.mark.parametrize("source", ["settings", "PollBudget"])
-async def test_callers_retries_of_a_bulk_write_share_one_interval(service, monkeypatch, source):
+async def test_callers_retries_of_a_bulk_write_share_one_interval(
+    service, monkeypatch, driven_clock, source
+):
     def write():
         return service.db.new.insert_many({"_id": n} for n in range(RECORDS))
 
     if source == "settings":
-        use_poll_settings(service, monkeypatch, interval_ms=4_000)
+        use_poll_settings(service, monkeypatch)
     await done(service.db.command("ping"))
     if source == "PollBudget":
-        service.connect(socketTimeoutMS=0)
-        overdue = time.monotonic() + 4  # after which it would take the loop for ended
-        PollBudget(4_000, RECORDS, clock=lambda: min(time.monotonic(), overdue - 0.1)).start()
-    service.proxy.arm(command="insert", mode="drop_reply", times=100)
-    with expires():  # five tries of 3.6 s each would take too long
-        assert len(await retry_in_caller(write, attempts=4)) == 4
-        await done(write())
-    assert service.log.sends("insert") > 0
+        PollBudget(300_000, RECORDS, clock=driven_clock.monotonic).start()
+    # The first send uses up all the time that the interval has for work.
+    service.proxy.arm(command="insert", times=100, on_hit=lambda: driven_clock.advance(270))
+    errors = await retry_in_caller(write, attempts=4)
+    assert errors[1:] == ["DeadlineExceededError"] * 3
+    assert service.log.sends("insert") == 1
