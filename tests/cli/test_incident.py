@@ -79,6 +79,7 @@ def effects_in(collection):
     return Counter(document["number"] for document in collection.find())
 
 
+@pytest.mark.slice
 @pytest.mark.kafka
 def test_after_an_incident_each_message_has_taken_effect_once(on_call, shop):
     partition = f"{shop.name}/0"

@@ -6,6 +6,7 @@ from pymongo import MongoClient
 from tests.support.replica_set import ReplicaSet
 
 
+@pytest.mark.slice
 @pytest.mark.server
 def test_replica_set_fails_over_after_a_stepdown_and_a_crash():
     with ReplicaSet() as servers, MongoClient(servers.uri, w="majority") as client:

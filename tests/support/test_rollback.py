@@ -7,6 +7,7 @@ from pymongo.errors import WTimeoutError
 from tests.support.rollback import RollbackSet
 
 
+@pytest.mark.slice
 @pytest.mark.server
 @pytest.mark.parametrize("arbiter", [False, True])
 def test_a_write_during_lag_is_kept_by_catching_up_and_undone_by_each_rollback(arbiter):
