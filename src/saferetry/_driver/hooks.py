@@ -8,6 +8,7 @@ to MongoDB would deadlock.
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -167,6 +168,7 @@ def select_in_slices(client: Any, session: Any, select: Callable[[], Any]) -> St
     while True:
         remaining = max(0.0, started + timeout - clock.monotonic())
         is_last = remaining <= 2 * _SLICE
+        slice_began = time.monotonic()  # the driver's clock
         try:
             with selection_wait(remaining if is_last else _SLICE):
                 return (yield select)
@@ -174,4 +176,6 @@ def select_in_slices(client: Any, session: Any, select: Callable[[], Any]) -> St
             if is_last:
                 exc.args = (re.sub(r"Timeout: \S+s,", f"Timeout: {timeout}s,", str(exc)),)
                 raise
+            if time.monotonic() - slice_began < _SLICE / 2:
+                raise  # the slice has not caused it, and selecting again would be a busy loop
             session.observer.on_no_server(exc, started)

@@ -89,3 +89,23 @@ async def test_server_selection_still_ends_with_its_configured_timeout(service, 
     with pytest.raises(ServerSelectionTimeoutError, match=r"Timeout: 1\.0s"):
         await service.insert("k")
     service.proxy.recover()
+
+
+async def test_selection_that_fails_at_once_is_not_repeated(service, monkeypatch):
+    """PyMongo's own tests make it fail like this, as may an application's."""
+    selections = []
+
+    def refuse(*_args, **_options):
+        selections.append(1)
+        raise ServerSelectionTimeoutError("no primary")
+
+    service.proxy.arm(mode="silent")
+    monkeypatch.setenv("SAFERETRY_RETRY_MS", "0")
+    service.connect(serverSelectionTimeoutMS=5_000)
+    monkeypatch.setattr("saferetry._driver.hooks._SLICE", 2)
+    monkeypatch.setattr(service.client._topology, "select_server", refuse)
+    with pytest.raises(ServerSelectionTimeoutError, match="no primary"):
+        await service.insert("k")
+    monkeypatch.undo()
+    service.proxy.recover()
+    assert len(selections) == 1
