@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
+import bson
 import pytest
 from pymongo import DeleteOne, InsertOne, UpdateMany, UpdateOne
 from pymongo.errors import BulkWriteError, ClientBulkWriteException, OperationFailure
@@ -235,7 +236,8 @@ async def test_error_that_only_the_search_meets_changes_nothing(service, admin):
     )
     with ExitStack() as stack:
         reject_next = partial(stack.enter_context, rejected)
-        service.proxy.arm(b"\x00c\x00", "delay", command="listIndexes", on_hit=reject_next)
+        lookup = bson.encode({"listIndexes": "c"})[4:-1]  # the element, without its document
+        service.proxy.arm(lookup, "delay", on_hit=reject_next)
         await compare_with_pymongo(service, [*FIRST_REJECTIONS, *OTHERS])
     assert 2 in [event.failure.get("code") for event in service.log.failures]
 
