@@ -21,8 +21,8 @@ def lengths(seconds_for, batches=6):
 @pytest.mark.parametrize(
     ("seconds_for", "expected"),
     [
-        pytest.param(lambda _: 0.0, [1, 8, 64, 500, 500, 500], id="quick"),
-        pytest.param(lambda count: 0.7 * count, [1, 8, 64, 214, 214, 214], id="slow messages"),
+        pytest.param(lambda _: 0.0, [1, 32, 500, 500, 500, 500], id="quick"),
+        pytest.param(lambda count: 0.7 * count, [1, 32, 214, 214, 214, 214], id="slow messages"),
         pytest.param(lambda _: 30.0, [1, 5, 25, 125, 500, 500], id="slow at any length"),
         pytest.param(lambda count: 200.0 * count, [1] * 6, id="one at most"),
     ],

@@ -9,7 +9,8 @@ from __future__ import annotations
 import math
 
 _SHARE = 0.5  # of the poll interval; the rest is for messages that are slower than the last ones
-_GROWTH = 8  # so that one quick message is not taken as proof for hundreds
+# One quick message is no proof for hundreds, but each step to the maximum costs a commit.
+_GROWTH = 32
 
 
 class BatchLimit:
