@@ -12,6 +12,7 @@ from saferetry._base.deadline import active_deadline
 from saferetry.errors import ConfigurationError
 from saferetry.kafka import Budget
 from tests.base.deadline.outages import FAULTS, SHORT, TOO_LONG, expires, outage, recover
+from tests.support.clock import shorten_backoff
 from tests.support.driving import done
 from tests.support.handlers import HandlerError
 from tests.support.service import async_only, sync_only
@@ -179,10 +180,11 @@ async def test_task_that_outlives_the_call_has_no_deadline(service):
 
 
 @sync_only
-async def test_conflicts_extend_the_retry_budget_only_to_the_contention_limit(service, monkeypatch):
-    monkeypatch.setattr("saferetry._transaction.budget._MAX_EXTENSION", 100)
-    monkeypatch.setattr("saferetry._transaction.budget._MAX_CONTENTION", 0.5)
-    service.connect(handler_retry_ms=200)
+async def test_conflicts_extend_the_retry_budget_only_to_the_contention_limit(
+    service, driven_clock, monkeypatch
+):
+    shorten_backoff(monkeypatch, 2.0)
+    service.connect(handler_retry_ms=30_000)
 
     @service.once()
     async def handle(key: str) -> None:
@@ -190,6 +192,8 @@ async def test_conflicts_extend_the_retry_budget_only_to_the_contention_limit(se
 
     with outage(service, "conflicts"), expires():
         handle("k")
+    # A rerun that begins just before the limit has one more budget for its statement.
+    assert 88 <= sum(driven_clock.waits) <= 122
 
 
 @sync_only
