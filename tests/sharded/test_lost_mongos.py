@@ -155,7 +155,7 @@ async def test_mongos_that_has_forgotten_a_transaction_proves_nothing(service, a
 @async_only
 async def test_statement_that_a_mongos_holds_is_stopped_there(service, cluster, left_open):
     ports = [mongos.port for mongos in cluster.routers]
-    await connect(service, ports)
+    await connect(service, ports, socketTimeoutMS=2_000 * PATIENCE)
     mongos = cluster.router_admins[0].admin
     running = {"appName": service.app.name, "command.update": "c"}
 
@@ -172,6 +172,8 @@ async def test_statement_that_a_mongos_holds_is_stopped_there(service, cluster, 
     with fail_command(cluster.admin, app_name=service.app.name, commands=["update"], **delay):
         call = asyncio.ensure_future(handle("k"))
         await service.wait_until(is_held)
+        (statement,) = is_held()
+        assert statement["command"]["maxTimeMS"] > 1_000 * PATIENCE
         ports.reverse()  # any further command goes to the other mongos, unless it is directed
         for _ in range(10):  # Python 3.11 loses a cancellation until the driver has left the send
             await asyncio.sleep(0)
