@@ -48,11 +48,8 @@ def trapped_producer(member: Path) -> type[Producer]:
             spring(BEFORE_TRANSACTION)
             super().begin_transaction()
 
-        def send_offsets_to_transaction(self, *args: Any) -> None:
-            super().send_offsets_to_transaction(*args)
-            spring(BEFORE_COMMIT)
-
         def commit_transaction(self, timeout: float = -1) -> None:
+            spring(BEFORE_COMMIT)
             super().commit_transaction(timeout)
             spring(AFTER_COMMIT)
 

@@ -9,7 +9,9 @@ from saferetry._runtime.blocking import step_runner_for
 from saferetry.errors import ConfigurationError
 from tests.outbox.publisher import TIMEOUT, Publisher
 from tests.support import eventually
+from tests.support.broker import Broker
 from tests.support.clock import shorten_backoff
+from tests.support.kraft import KraftCluster
 from tests.support.topic_reader import read_to_end
 
 pytestmark = [pytest.mark.apache_kafka, pytest.mark.timeout(300)]
@@ -160,3 +162,14 @@ def test_an_unreachable_broker_is_reported_and_a_healthy_relay_takes_over(publis
         with publisher.relay():
             publisher.wait_until_sent()
     assert publisher.received() == ["a"]
+
+
+def test_the_relay_reports_and_can_stop_while_groups_have_no_coordinator(open_shop):
+    # One broker cannot create this topic, and answers as it does just after a restart.
+    with Broker(KraftCluster(1, {"offsets.topic.replication.factor": 3})) as kafka:
+        publisher = Publisher(open_shop(kafka))
+        with publisher.relay() as app:
+            publisher.publish("a")
+            eventually(lambda: "the relay cannot send" in str(app.status().problems), TIMEOUT)
+        assert publisher.outbox.count_documents({}) == 1
+        assert publisher.received() == []

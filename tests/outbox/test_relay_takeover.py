@@ -81,6 +81,13 @@ def test_a_zombie_repeats_nothing_that_its_successor_has_sent(
     assert publisher.received() == list("abcz")
 
 
+def test_a_lone_relay_starts_over_if_its_receipt_hangs(publisher, stalled_relay):
+    publisher.publish("ab")
+    with stalled_relay(PatchableProducer, "send_offsets_to_transaction"):
+        publisher.wait_until_sent()
+    assert publisher.received() == list("abz")
+
+
 def test_a_zombie_that_fences_its_successor_cannot_send(publisher, stalled_relay, monkeypatch):
     def crash(*_args):
         has_committed.set()

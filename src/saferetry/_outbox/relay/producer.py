@@ -8,7 +8,9 @@ It does so for each of its topics, because Kafka deletes a topic's offsets toget
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from typing import NamedTuple, TypeVar
 
 from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
@@ -27,6 +29,7 @@ T = TypeVar("T")
 # All durations are in seconds.
 _WAIT_SLICE = 2.0
 _OFFSETS_TIMEOUT = 5.0  # this call cannot be resumed, so it must end within the lease
+_OFFSETS_PATIENCE = _OFFSETS_TIMEOUT + _WAIT_SLICE  # librdkafka's own error says more
 _REQUEST_TIMEOUT = 20.0
 _SHORTEST_RESEND = 0.8 * clients.RELAY_RETRY_BACKOFF_MS / 1000  # librdkafka's jitter is 20 %
 
@@ -150,10 +153,14 @@ class TransactionalProducer:
         failures = list(self._delivery_errors)
         try:
             # Also after a failed delivery: only a transactional call reports the original cause.
-            offsets = [TopicPartition(topic, 0, receipt) for topic in batches]
-            call_blocking(self._send_offsets, offsets)
+            self._add_receipt([TopicPartition(topic, 0, receipt) for topic in batches])
         except KafkaException as exc:
             failures.insert(0, _Failure(exc.args[0]))
+        except TimeoutError:
+            # Never a refusal: the next term must look for this receipt, and so wait for the
+            # coordinator, instead of leaving one more call behind.
+            reason = "Kafka has not taken the receipt"
+            raise KafkaException(KafkaError(KafkaError._TIMED_OUT, reason)) from None
         if refusals := [each for each in failures if each.error.code() in _REFUSALS]:
             topics = {each.topic for each in refusals if each.topic is not None}
             raise BatchRefusedError(refusals[0].error.name(), topics)
@@ -169,6 +176,26 @@ class TransactionalProducer:
     def close(self) -> None:
         """Disconnect. If an open transaction cannot be aborted now, the successor ends it."""
         call_blocking(self._disconnect)
+
+    def _add_receipt(self, offsets: list[TopicPartition]) -> None:
+        """Add offsets to the transaction, or raise `TimeoutError` and leave the call behind.
+
+        librdkafka ignores this call's timeout while it looks for the group's coordinator. If a
+        broker knows none, as just after a restart, it asks again only when a connection changes,
+        which can take ten minutes. A late call is harmless, since its transaction never commits.
+        """
+        outcome: Future[None] = Future()
+
+        def report_outcome() -> None:
+            try:
+                call_blocking(self._send_offsets, offsets)
+            except BaseException as exc:  # noqa: BLE001 - raised in the relay's thread
+                outcome.set_exception(exc)
+            else:
+                outcome.set_result(None)
+
+        threading.Thread(target=report_outcome, name="saferetry-receipt", daemon=True).start()
+        outcome.result(_OFFSETS_PATIENCE)
 
     def _commit(self) -> None:
         """Commit, and find out whether librdkafka may have sent that request twice.
