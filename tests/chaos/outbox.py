@@ -19,6 +19,7 @@ from tests.chaos.harness import Damage, Fault, Harness, Report
 from tests.chaos.modes import MODES
 from tests.chaos.outbox_worker import AFTER_COMMIT, BEFORE_COMMIT, BEFORE_TRANSACTION, CONTROL
 from tests.support.broker import Broker
+from tests.support.kafka_distribution import KEEPS_COMMITS, NEWEST
 from tests.support.kraft import KraftCluster
 from tests.support.replica_set import ReplicaSet
 from tests.support.sharded import ShardedCluster
@@ -76,7 +77,8 @@ def run_outbox(
     Returns:
         The report, and the damage that a `read_uncommitted` consumer would have seen.
     """
-    cluster = KraftCluster(brokers)
+    # The crash of an only broker leaves partitions without a leader.
+    cluster = KraftCluster(brokers, version=KEEPS_COMMITS if brokers == 1 else NEWEST)
     settings = {
         "bootstrap.servers": cluster.address,
         "group.protocol": "consumer",

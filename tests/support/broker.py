@@ -155,13 +155,16 @@ class Broker:
         topic = NewTopic(name, partitions, self._replicas, config=dict(config or {}))
         self.admin.create_topics([topic])[name].result(_TIMEOUT)
         if not self._is_embedded:
-            # The controller confirms a topic before the brokers know it.
-            eventually(lambda: self._has_leaders(name, partitions), _TIMEOUT)
+            self.wait_for_leaders(name, partitions)
 
     def add_partitions(self, topic: str, total: int) -> None:
         """Grow a topic to `total` partitions and wait until they can be used."""
         self.admin.create_partitions([NewPartitions(topic, total)])[topic].result(_TIMEOUT)
-        eventually(lambda: self._has_leaders(topic, total), _TIMEOUT)
+        self.wait_for_leaders(topic, total)
+
+    def wait_for_leaders(self, topic: str, partitions: int) -> None:
+        """Wait until the brokers serve new partitions, which the controller confirms earlier."""
+        eventually(lambda: self._has_leaders(topic, partitions), _TIMEOUT)
 
     def _has_leaders(self, topic: str, partitions: int) -> bool:
         # Listing the topic also refreshes each client's cached metadata.

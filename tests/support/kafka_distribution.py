@@ -13,6 +13,10 @@ from platformdirs import user_cache_path
 
 from saferetry._demo.process import LabError
 
+NEWEST = "4.4.0"
+# The newest release that finishes a commit whose partition has no leader. See docs/outbox-relay.md.
+KEEPS_COMMITS = "4.2.2"
+
 _POM = Path(__file__).with_name("kafka-pom.xml")
 _COPY_DEPENDENCIES = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
 # A broker lives for minutes and shares few cores with the tests, so start-up cost matters most.
@@ -27,22 +31,22 @@ _JVM_OPTIONS = (
 )
 
 
-def java_command(main_class: str, *arguments: str) -> list[str]:
+def java_command(version: str, main_class: str, *arguments: str) -> list[str]:
     """Return the command that runs a class of Kafka, which is downloaded on first use.
 
     Raises:
         LabError: Java or Maven is missing, or the download failed.
     """
-    archive = class_archive()
+    archive = class_archive(version)
     sharing = [f"-XX:SharedArchiveFile={archive}"] if archive.exists() else []
-    class_path = f"{libraries(_POM)}/*"
+    class_path = f"{libraries(_POM, version)}/*"
     return [find_java(), *_JVM_OPTIONS, *sharing, "-cp", class_path, main_class, *arguments]
 
 
-def class_archive() -> Path:
+def class_archive(version: str) -> Path:
     """Return where this JVM's archive of Kafka's classes belongs. It halves the cost of a start."""
     jvm_build = Path(find_java()).stat().st_mtime_ns
-    return libraries(_POM) / f"classes-{jvm_build}.jsa"
+    return libraries(_POM, version) / f"classes-{jvm_build}.jsa"
 
 
 def run_tool(command: list[str], purpose: str) -> None:
@@ -57,12 +61,12 @@ def find_java() -> str:
     return _find_program("java", "Java 17 or later")
 
 
-def libraries(pom: Path) -> Path:
-    """Return a folder with the dependencies of a POM, which are downloaded on first use."""
+def libraries(pom: Path, version: str = NEWEST) -> Path:
+    """Return a folder with a POM's dependencies for a Kafka version, downloaded on first use."""
     digest = hashlib.sha256(pom.read_bytes()).hexdigest()[:12]
-    folder = user_cache_path("saferetry", ensure_exists=True) / f"kafka-{digest}"
+    folder = user_cache_path("saferetry", ensure_exists=True) / f"kafka-{version}-{digest}"
     complete = folder / ".complete"
-    with FileLock(folder.with_suffix(".lock")):
+    with FileLock(f"{folder}.lock"):
         if not complete.exists():
             maven = _find_program("mvn", "Maven")
             print(f"Downloading Apache Kafka with Maven into {folder}", file=sys.stderr)
@@ -70,7 +74,11 @@ def libraries(pom: Path) -> Path:
             folder.mkdir()
             copy = shutil.copy(pom, folder)
             command = [maven, "--batch-mode", "--quiet", f"--file={copy}", _COPY_DEPENDENCIES]
-            options = ["-DincludeScope=runtime", f"-DoutputDirectory={folder}"]
+            options = [
+                f"-Dkafka.version={version}",
+                "-DincludeScope=runtime",
+                f"-DoutputDirectory={folder}",
+            ]
             run_tool([*command, *options], "download Apache Kafka")
             complete.touch()
     return folder

@@ -13,7 +13,7 @@ from confluent_kafka.admin import AdminClient, ClusterMetadata
 
 from saferetry._demo.ports import reserve_port
 from saferetry._demo.process import LabError, Process
-from tests.support.kafka_distribution import java_command, run_tool
+from tests.support.kafka_distribution import NEWEST, java_command, run_tool
 
 _TIMEOUT = 120.0  # seconds
 _CLUSTER_ID = "c2FmZXJldHJ5LWthZmthMQ"  # any 16 bytes, in Base64
@@ -52,8 +52,9 @@ class KraftNode:
         controller_address: Its controller listener as "host:port".
     """
 
-    def __init__(self, node_id: int) -> None:
+    def __init__(self, node_id: int, version: str) -> None:
         self.id = node_id
+        self._version = version
         self._port = reserve_port()
         self.address = f"127.0.0.1:{self._port}"
         self.controller_address = f"127.0.0.1:{reserve_port()}"
@@ -72,10 +73,11 @@ class KraftNode:
         )
         options = (f"--cluster-id={cluster_id}", f"--config={file}")
         run_tool(
-            java_command("kafka.tools.StorageTool", "format", *options),
+            java_command(self._version, "kafka.tools.StorageTool", "format", *options),
             "format Kafka's log, which needs Java 17 or later",
         )
-        self.process = Process(java_command("kafka.Kafka", str(file)), folder / "log")
+        command = java_command(self._version, "kafka.Kafka", str(file))
+        self.process = Process(command, folder / "log")
 
     def start(self) -> None:
         """Start the stopped node, and wait until it is ready."""
@@ -131,9 +133,10 @@ class KraftCluster:
         properties: Mapping[str, object] | None = None,
         *,
         cluster_id: str = _CLUSTER_ID,
+        version: str = NEWEST,
     ) -> None:
         self._cluster_id = cluster_id
-        self.nodes = [KraftNode(node_id) for node_id in range(size)]
+        self.nodes = [KraftNode(node_id, version) for node_id in range(size)]
         self.address = ",".join(node.address for node in self.nodes)
         voters = ",".join(f"{node.id}@{node.controller_address}" for node in self.nodes)
         majority = size // 2 + 1
