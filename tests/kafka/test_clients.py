@@ -69,6 +69,7 @@ OVERRIDES = {
         "retry.backoff.max.ms": 1_000,
         "message.timeout.ms": 15_000,
         "transaction.timeout.ms": 30_000,
+        "metadata.recovery.strategy": "none",
         "transactional.id": "relay",
         "error_cb": CALLBACK,
         "on_delivery": CALLBACK,

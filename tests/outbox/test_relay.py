@@ -165,7 +165,7 @@ def test_an_unreachable_broker_is_reported_and_a_healthy_relay_takes_over(publis
 
 
 def test_the_relay_reports_and_can_stop_while_groups_have_no_coordinator(open_shop):
-    # One broker cannot create this topic, and answers as it does just after a restart.
+    # One broker cannot create the topic in which coordinators keep their groups.
     with Broker(KraftCluster(1, {"offsets.topic.replication.factor": 3})) as kafka:
         publisher = Publisher(open_shop(kafka))
         with publisher.relay() as app:

@@ -146,7 +146,12 @@ _IGNORED_BY_RELAY = (
 )
 _RELAY_PRODUCER = _Role(
     defaults=_LOG_ERRORS_ONLY,
-    overrides=_RELAY_OVERRIDES,
+    overrides={
+        **_RELAY_OVERRIDES,
+        # When librdkafka bootstraps again after an outage, it keeps a discarded broker as the
+        # receipts' coordinator, and the transaction hangs. A failed producer is replaced anyway.
+        "metadata.recovery.strategy": "none",
+    },
     ignored=_IGNORED_BY_RELAY,
     drops_group_callbacks=True,
 )

@@ -181,8 +181,8 @@ class TransactionalProducer:
         """Add offsets to the transaction, or raise `TimeoutError` and leave the call behind.
 
         librdkafka ignores this call's timeout while it looks for the group's coordinator. If a
-        broker knows none, as just after a restart, it asks again only when a connection changes,
-        which can take ten minutes. A late call is harmless, since its transaction never commits.
+        broker knows none, it asks again only when a connection changes, which can take ten
+        minutes. A late call is harmless, since its transaction never commits.
         """
         outcome: Future[None] = Future()
 

@@ -1,14 +1,16 @@
-"""A commit that the network delivers late cannot end the relay's next transaction."""
+"""The relay's transactions when the network delivers a commit late, or drops every connection."""
 
 import socket
 import struct
 import threading
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 import pytest
+from confluent_kafka import KafkaError
 
 from saferetry._kafka import clients
 from tests.outbox.publisher import TIMEOUT, Publisher
+from tests.support import eventually
 from tests.support.broker import Broker
 from tests.support.clock import shorten_backoff
 from tests.support.kraft import KraftCluster
@@ -24,6 +26,8 @@ class DelayingProxy:
         self.target = None
         self.is_armed = False
         self.held = []
+        self._clients = []
+        self._is_down = False
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         threading.Thread(target=self._accept, daemon=True).start()
@@ -39,10 +43,26 @@ class DelayingProxy:
                 broker.sendall(self.held.pop())
                 assert broker.recv(1)
 
+    @contextmanager
+    def outage(self):
+        """Drop all connections, and each new one."""
+        self._is_down = True
+        try:
+            for client in self._clients:
+                with suppress(OSError):
+                    client.shutdown(socket.SHUT_RDWR)
+            yield
+        finally:
+            self._is_down = False
+
     def _accept(self):
         with suppress(OSError):
             while True:
                 client, _ = self._listener.accept()
+                self._clients.append(client)
+                if self._is_down:
+                    client.close()
+                    continue
                 threading.Thread(target=self._send_requests, args=[client], daemon=True).start()
 
     def _send_requests(self, client):
@@ -119,3 +139,35 @@ def test_quick_commits_share_one_producer(open_shop, proxied_kafka, monkeypatch)
             publisher.publish(value)
             publisher.wait_until_sent()
     assert len(epochs) == 1
+
+
+def test_the_producer_outlasts_an_outage_of_all_brokers(open_shop, proxied_kafka, monkeypatch):
+    broker, proxy = proxied_kafka
+    errors, receipts = [], []
+
+    class CountingProducer(clients.Producer):
+        def send_offsets_to_transaction(self, *args):
+            receipts.append(self)
+            super().send_offsets_to_transaction(*args)
+
+    def has_seen_the_outage():
+        return any(e.code() == KafkaError._ALL_BROKERS_DOWN for e in errors)
+
+    def relay_producer(config, kafka_id, _on_error, on_delivery):
+        return original(config, kafka_id, errors.append, on_delivery)
+
+    original = clients.relay_producer
+    monkeypatch.setattr(clients, "relay_producer", relay_producer)
+    monkeypatch.setattr(clients, "Producer", CountingProducer)
+    monkeypatch.setattr("saferetry._outbox.relay.producer._SHORTEST_RESEND", TIMEOUT)
+    publisher = Publisher(open_shop(broker))
+    with publisher.relay():
+        publisher.publish("a")
+        publisher.wait_until_sent()
+        errors.clear()
+        with proxy.outage():
+            publisher.publish("b")
+            eventually(has_seen_the_outage, TIMEOUT)
+        publisher.wait_until_sent()
+    assert publisher.received() == list("ab")
+    assert len(set(receipts)) == 1, "the transaction was aborted"
