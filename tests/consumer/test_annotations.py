@@ -413,3 +413,35 @@ def test_model_from_the_applications_own_kafka_package_is_decoded():
     app, _, received = subscribe(model)
     feed(app, "orders", PAYLOAD)
     assert received == [model(cents=5)]
+
+
+def test_unknown_interpreter_follows_the_annotation_and_warns_only_in_doubt(monkeypatch, caplog):
+    monkeypatch.setattr("saferetry._consumer.annotations.KNOWS_INTERPRETER", False)
+    monkeypatch.delattr("saferetry._consumer.annotations.flow_of")
+    app = App("shop", MockClient(), database="shop")
+    received = []
+
+    @app.topic("orders")
+    @forwarding
+    def on_order(order: Order):
+        received.append(order)
+
+    class Reading(pydantic.BaseModel):
+        value: int
+
+    @app.topic("readings")
+    def on_reading(reading: Reading):
+        received.append(reading.value)
+
+    feed(app, "orders", PAYLOAD)
+    feed(app, "readings", {"value": 3})
+    assert received == [ORDER, 3]
+    assert not caplog.records
+
+    @app.topic("wrong", batch=True)
+    @forwarding
+    def wrong(events: list[Order]):
+        received.extend(event.value() for event in events)
+
+    (warning,) = caplog.messages
+    assert "'events' is followed as it stands" in warning

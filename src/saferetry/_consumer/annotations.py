@@ -16,7 +16,14 @@ from types import NoneType, SimpleNamespace
 from typing import Annotated, Any, TypeVar, Union, get_args, get_origin
 
 from saferetry._base.signatures import annotated_names, annotation_of, annotation_text, closure_of
-from saferetry._consumer.argument_flow import ARGUMENT, ITEM, ArgumentFlow, flow_of
+from saferetry._consumer.argument_flow import (
+    ARGUMENT,
+    ITEM,
+    KNOWS_INTERPRETER,
+    ArgumentFlow,
+    flow_of,
+    mentions,
+)
 from saferetry._consumer.decoding import Decoder, Passing, function_for_annotation
 from saferetry._consumer.typed_message import Message
 from saferetry._idempotency.handler import Handler
@@ -152,6 +159,9 @@ class _Parameter:
 
     def _takes_message(self, declared: Any = Any) -> bool:
         """Return whether the code shows that the handler, or a decorator, needs the message."""
+        if not KNOWS_INTERPRETER:
+            self._warn_if_in_doubt(declared)
+            return False
         function: Any = self._function
         while hasattr(function, "__code__"):
             flow = flow_of(function.__code__)
@@ -161,6 +171,21 @@ class _Parameter:
                 return not _uses_argument_as(flow, declared)
             function = getattr(function, "__wrapped__", None)
         return False
+
+    def _warn_if_in_doubt(self, declared: Any) -> None:
+        """Say that the annotation is trusted, although the code may call `message.value()`."""
+        if any("value" in (*dir(each), *annotated_names(each)) for each in _members(declared)):
+            return
+        function: Any = self._function
+        while hasattr(function, "__code__"):
+            if mentions(function.__code__, "value"):
+                _log.warning(
+                    "%s is followed as it stands, because saferetry cannot read compiled code on "
+                    "this version of Python. If the code calls message.value(), write Message[...]",
+                    self._subject,
+                )
+                return
+            function = getattr(function, "__wrapped__", None)
 
     def _calls_message_method(self, flow: ArgumentFlow, function: Any) -> bool:
         """Return whether a function contains `message.value()`."""

@@ -5,14 +5,20 @@ byte-compiled application, and out of date once the file has been edited.
 
 What is known about a value is a *path*: a variable's name followed by attributes, such as
 `message.value`. The path of a list or tuple is a star followed by that of its first item.
+
+The instructions change with each release of Python, and a misread one gives a wrong answer rather
+than an error. Add a release to `KNOWS_INTERPRETER` once this module's tests pass on it.
 """
 
 from __future__ import annotations
 
 import dis
 import inspect
+import sys
 from dataclasses import dataclass, field
 from types import CodeType
+
+KNOWS_INTERPRETER = sys.implementation.name == "cpython" and sys.version_info < (3, 16)
 
 ARGUMENT = "<argument>"
 ITEM = "<item>"  # any item of the argument
@@ -20,6 +26,7 @@ _UNKNOWN = "<unknown>"
 _NULL = "<null>"  # the interpreter's placeholder for `self` in a call
 
 _VARIABLE_ACCESS = ("LOAD_FAST", "LOAD_DEREF", "STORE_FAST", "STORE_DEREF")
+_CONSTANTS = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
 _WITHOUT_RESULT = ("POP_", "JUMP", "STORE_", "DELETE_", "END_", "LIST_", "DICT_")
 _WITHOUT_EFFECT = ("PRECALL", "EXTENDED_ARG", "NOP", "NOT_TAKEN", "RESUME", "CALL_INTRINSIC_1")
 _NEVER_CONTINUE = ("JUMP_FORWARD", "JUMP_BACKWARD", "RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS")
@@ -48,6 +55,12 @@ def flow_of(code: CodeType) -> ArgumentFlow:
     flow = ArgumentFlow()
     _Reader(code, flow, variables).read()
     return flow
+
+
+def mentions(code: CodeType, name: str) -> bool:
+    """Return whether a function, or one inside it, uses a name. This works on any interpreter."""
+    inner = (each for each in code.co_consts if isinstance(each, CodeType))
+    return name in code.co_names or any(mentions(each, name) for each in inner)
 
 
 @dataclass(slots=True)
@@ -125,7 +138,7 @@ class _Reader:
             self._access_variables(name, operand)
         elif name == "PUSH_NULL":
             stack.append(_NULL)
-        elif name in ("LOAD_CONST", "LOAD_SMALL_INT") and type(operand) is int:
+        elif name in _CONSTANTS and type(operand) is int:
             stack.append(str(operand))
         elif name in ("LOAD_ATTR", "LOAD_METHOD"):
             path = f"{self._pop()}.{operand}"
@@ -135,6 +148,8 @@ class _Reader:
             index = self._pop()
             stack.append(_item_of(self._pop(), index))
         elif name in ("CALL", "CALL_KW"):
+            if stack and not operand:  # since Python 3.15, a generator gets the iterable itself
+                self._iterables.setdefault(self._newest_function, stack[-1])
             positional = self._pop_many(operand)[: operand - self._keyword_count]
             self._call(next(iter(positional), None))
         elif name == "CALL_FUNCTION_EX":
@@ -146,7 +161,7 @@ class _Reader:
     def _execute_other(self, name: str, operand: int, effect: int) -> None:
         stack = self._state.stack
         if name == "GET_ITER":  # an iterator has the path of its iterable
-            stack.append(self._pop())
+            stack += [self._pop()] * (1 + effect)  # it takes two places since Python 3.15
             self._iterables.setdefault(self._newest_function, stack[-1])
         elif name == "FOR_ITER":
             stack.append(ITEM if stack[-1:] == [ARGUMENT] else _UNKNOWN)
