@@ -132,3 +132,28 @@ def test_stored_dates_stay_readable_if_app_was_loaded_in_frozen_time() -> None:
         '[{"$date":"2021-02-03"},{"$datetime":"2021-02-03 04:00:00"}]',
         "[datetime.date(2021, 2, 3), datetime.datetime(2021, 2, 3, 4, 0)]",
     ]
+
+
+def test_in_memory_client_works_under_lazy_imports(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHON_LAZY_IMPORTS", "all")  # has no effect before Python 3.15
+    stored = run_in_new_process("""
+        import uuid, warnings
+        warnings.filterwarnings("ignore", module="mongomock")
+        from saferetry import App
+        from saferetry.testing import MockClient
+        app = App("shop", MockClient())
+        @app.once(key="order")
+        def place(order):
+            change = {"$set": {"id": uuid.uuid4()}, "$inc": {"n": 1}}
+            app.client.shop.orders.update_one({}, change, upsert=True, sort={"n": 1})
+        place("a"), place("a")
+        print(app.client.shop.orders.find_one()["n"])
+    """)
+    assert stored == 1
+
+
+def test_requirements_admit_any_later_python_and_no_test_broker() -> None:
+    """With an upper bound, Poetry refuses the package in every project that has none."""
+    project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
+    assert "<" not in project["requires-python"]
+    assert "calfkit" not in str(project["optional-dependencies"])

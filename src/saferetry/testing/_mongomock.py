@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from functools import partial
+from importlib import import_module
 from typing import Any
 from unittest import mock
 
@@ -100,20 +101,25 @@ def _rank_bounds(original: _Method, _instance: object, args: _Args, kwargs: _Kwa
 
 
 def _patch() -> None:
-    package: Any = mongomock  # its stubs leave out these modules
+    # By name, because under lazy imports a package lacks the modules that nothing has used yet.
+    with extra("testing"):
+        codec_options, collection, database, filtering = (
+            import_module(f"mongomock.{name}")
+            for name in ("codec_options", "collection", "database", "filtering")
+        )
     encode = partial(bson.encode, codec_options=CodecOptions(uuid_representation=STANDARD))
-    package.codec_options.CodecOptions = CodecOptions
-    package.collection.BSON = mock.Mock(encode=encode)  # to accept UUIDs
+    vars(codec_options)["CodecOptions"] = CodecOptions
+    vars(collection)["BSON"] = mock.Mock(encode=encode)  # to accept UUIDs
     for method in (
         "BulkOperationBuilder.add_replace",
         "BulkOperationBuilder.add_update",
         "Collection.replace_one",
         "Collection.update_one",
     ):
-        wrapt.wrap_function_wrapper(package.collection, method, _accept_sort)
-    wrapt.wrap_function_wrapper(package.collection, "Collection._update", _apply_sort)
-    wrapt.wrap_function_wrapper(package.database, "Database.command", _answer_command)
-    wrapt.wrap_function_wrapper(package.filtering, "_get_compare_type", _rank_bounds)
+        wrapt.wrap_function_wrapper(collection, method, _accept_sort)
+    wrapt.wrap_function_wrapper(collection, "Collection._update", _apply_sort)
+    wrapt.wrap_function_wrapper(database, "Database.command", _answer_command)
+    wrapt.wrap_function_wrapper(filtering, "_get_compare_type", _rank_bounds)
 
 
 _patch()
