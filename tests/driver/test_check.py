@@ -112,3 +112,16 @@ def test_newer_pymongo_is_reported_once_and_by_doctor(
     assert caplog.text.count(f"is newer than {major}.{minor}") == warnings
     findings = [each for each in examine("mongodb://:") if each.topic == "driver"]
     assert [each.change for each in findings] == [check.UNTESTED_REMEDY] * warnings
+
+
+@pytest.mark.parametrize(
+    ("version", "advice"),
+    [((4, 10, 1), "in a newer version"), ((5, 0, 0), "too new"), ((4, 18, 9), "again")],
+)
+def test_advice_for_a_missing_name_depends_on_the_version(monkeypatch, version, advice) -> None:
+    monkeypatch.setitem(check._SHARED_NAMES, "common:BaseObject", "_not_there")
+    monkeypatch.setattr(pymongo, "version_tuple", version)
+    requirement = re.search(r'"(pymongo>=.*)"', PYPROJECT.read_text())[1]
+    with pytest.raises(DriverMismatchError, match=advice) as refusal:
+        check.check_driver()
+    assert f"'{requirement}'" in str(refusal.value)

@@ -13,8 +13,13 @@ import pymongo
 
 from saferetry.errors import DriverMismatchError
 
-_NEWEST_TESTED = (4, 20)  # as in the package's requirement, which an installer can override
-UNTESTED_REMEDY = "upgrade saferetry, or install an older PyMongo"
+# As in the package's requirement, which an installer can override.
+_OLDEST_TESTED = (4, 17)
+_NEWEST_TESTED = (4, 20)
+_REQUIREMENT = "pymongo>={}.{},<{}.{}".format(
+    *_OLDEST_TESTED, _NEWEST_TESTED[0], _NEWEST_TESTED[1] + 1
+)
+UNTESTED_REMEDY = f"install '{_REQUIREMENT}', or upgrade saferetry"
 
 _log = logging.getLogger("saferetry")
 
@@ -127,8 +132,19 @@ def check_driver() -> None:
     if missing:
         raise DriverMismatchError(
             f"PyMongo {pymongo.version} lacks {', '.join(missing)}, which saferetry needs: "
-            "install PyMongo 4.17 or newer, or a newer saferetry"
+            f"{_mismatch_remedy()}"
         )
+
+
+def _mismatch_remedy() -> str:
+    version = pymongo.version_tuple[:2]
+    if version < _OLDEST_TESTED:
+        return f"install PyMongo in a newer version, '{_REQUIREMENT}'"
+    if version > _NEWEST_TESTED:
+        return f"this version is too new, so {UNTESTED_REMEDY}"
+    return (  # a patch release has changed its internals, or the installation is altered
+        f"install PyMongo again, or another version within '{_REQUIREMENT}', or upgrade saferetry"
+    )
 
 
 def untested_version() -> str | None:
