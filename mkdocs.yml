@@ -19,6 +19,7 @@ theme:
       toggle: {icon: material/weather-sunny, name: Light}
 nav:
   - index.md
+  - replica-set.md
   - Protect existing code:
       - A service or task queue: existing-service.md
       - A Kafka consumer loop: existing-consumer.md

@@ -13,6 +13,7 @@ from pymongo import MongoClient
 
 from saferetry._base import log_limit
 from saferetry._outbox import backlog
+from saferetry.client import claim_timeout_warning
 from tests.support import CommandLog, Mongod, Proxy, random_name
 from tests.support.broker import uses_embedded_broker
 from tests.support.clock import driven_clock
@@ -34,6 +35,8 @@ __all__ = [
 ]
 
 RawClient = MongoClient[dict[str, Any]]
+
+claim_timeout_warning()  # or it would appear in the log of whichever test comes first
 
 
 @pytest.fixture(scope="session")

@@ -24,7 +24,7 @@ from saferetry._base.validation import is_positive_int, require
 from saferetry._driver.types import AnyClient
 from saferetry._retry.client_state import state_of
 from saferetry._retry.poll_share import CurrentPoll
-from saferetry.client import AsyncMongoClient, MongoClient
+from saferetry.client import require_own_client
 from saferetry.errors import ConfigurationError
 from saferetry.settings import Settings, former_setting
 
@@ -216,10 +216,8 @@ class PollBudget:
 
 
 def _settings_of(client: AnyClient | None, settings: Settings | None) -> Settings:
-    require(
-        client is None or isinstance(client, MongoClient | AsyncMongoClient),
-        "PollBudget limits only saferetry's clients: from saferetry import MongoClient",
-    )
+    if client is not None:
+        require_own_client(client, "PollBudget")
     if settings is not None:
         return settings
     return Settings() if client is None else state_of(client).settings

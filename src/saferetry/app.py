@@ -43,7 +43,7 @@ from saferetry._runtime.status import PartitionStatus, Status, StatusReporters
 from saferetry._runtime.supervisor import Supervisor, run_until_cancelled
 from saferetry._transaction.deployment import deployment_of
 from saferetry._wiring import Run, Runs
-from saferetry.client import AsyncMongoClient, MongoClient
+from saferetry.client import require_own_client
 from saferetry.errors import ConfigurationError
 
 __all__ = ["App"]
@@ -102,17 +102,14 @@ class App:
 
     @client.setter
     def client(self, client: AnyClient) -> None:
-        require(
-            isinstance(client, MongoClient | AsyncMongoClient),
-            f"App {self.name!r} needs a saferetry client, not {type(client).__module__}."
-            f"{type(client).__qualname__}: from saferetry import MongoClient",
-        )
+        require_own_client(client, f"App {self.name!r}")
         try:
             database = self._database or client.get_default_database().name
         except pymongo.errors.ConfigurationError:
             raise ConfigurationError(
                 f"App {self.name!r} has no database for its idempotency records: name one in the "
-                "client's URI (mongodb://host/shop) or with App(..., database=...)"
+                "client's URI (mongodb://host/shop) or with App(..., database=...). A database in "
+                "the URI is also where the user logs in, unless you add authSource=admin"
             ) from None
         name_scope = f"{deployment_of(client).scope}/{database}"
         for function in self._registry.functions.values():

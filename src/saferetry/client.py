@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+import threading
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -33,12 +34,21 @@ from saferetry._retry.compat_hooks import compat_hooks
 from saferetry._retry.multi_write import forget_removed
 from saferetry._retry.operation_deadline import run_within_deadline
 from saferetry._retry.unreleased import kill_unreleased
-from saferetry.settings import Settings
+from saferetry.errors import ConfigurationError
+from saferetry.settings import Settings, has_chosen_socket_timeout
 
 __all__ = ["AsyncMongoClient", "MongoClient"]
 
 _log = logging.getLogger("saferetry")
 _DocumentType = TypeVar("_DocumentType", bound=Mapping[str, Any])
+
+_NO_TIMEOUT = (
+    "This MongoClient has no timeout: an operation can hang for as long as the network does, and "
+    "no maxTimeMS is sent. Add socketTimeoutMS=10000 to the URI, or set "
+    "SAFERETRY_SOCKET_TIMEOUT_MS=10000; choose more than your slowest query takes. To keep waiting "
+    "without this warning, set either to 0"
+)
+_timeout_warning = threading.Lock()  # acquired once, and never released
 
 isolate_log_handlers()
 isolate_new_threads()
@@ -59,10 +69,13 @@ class _RetryingClientMixin(ClientHooks):
             )
             self._saferetry = new_state(saferetry)
             settings = self._saferetry.settings
-            if settings.socket_timeout_ms and not _has_timeout(args, kwargs):
+            timeouts = _given_timeouts(args, kwargs)
+            if settings.socket_timeout_ms and not timeouts:
                 kwargs["socketTimeoutMS"] = settings.socket_timeout_ms
             super().__init__(*args, **kwargs)
             self._configure_retries(self.options)
+            if not _wants_no_timeout(settings, timeouts):
+                _warn_without_timeout(self.options)
 
     def _configure_retries(self, options: ClientOptions) -> None:
         warn_if_untested()
@@ -148,10 +161,30 @@ def _is_write_outside_transaction(operation: Operation) -> bool:
     )
 
 
-def _has_timeout(args: tuple[object, ...], kwargs: Mapping[str, object]) -> bool:
-    """Return whether the URI or a keyword argument sets `socketTimeoutMS` or `timeoutMS`."""
-    given = " ".join(map(str, (*args[:1], kwargs.get("host"), *kwargs)))
-    return re.search(r"\b(socket)?timeoutms", given, re.IGNORECASE) is not None
+def _given_timeouts(args: tuple[object, ...], kwargs: Mapping[str, object]) -> list[str]:
+    """Return the values of `socketTimeoutMS` and `timeoutMS` in the URI and the keywords."""
+    name = "(?i:(?:socket)?timeoutms)"
+    uris = " ".join(map(str, (*args[:1], kwargs.get("host"))))
+    keywords = [str(value) for key, value in kwargs.items() if re.fullmatch(name, key)]
+    return [*re.findall(rf"\b{name}=([\w.]*)", uris), *keywords]
+
+
+def _wants_no_timeout(settings: Settings, timeouts: list[str]) -> bool:
+    """Return whether an explicit 0, or the kill switch, says that waiting is intended."""
+    has_zero_setting = has_chosen_socket_timeout(settings) and not settings.socket_timeout_ms
+    return settings.disabled or has_zero_setting or not {"0", "0.0"}.isdisjoint(timeouts)
+
+
+def claim_timeout_warning() -> bool:
+    """Return True once in a process; no client warns afterwards. For saferetry's own use."""
+    return _timeout_warning.acquire(blocking=False)
+
+
+def _warn_without_timeout(options: ClientOptions) -> None:
+    """Warn if a client has no timeout, once for each process."""
+    has_timeout = configured_socket_timeout(options) or options.timeout
+    if not has_timeout and claim_timeout_warning():
+        _log.warning(_NO_TIMEOUT)
 
 
 class MongoClient(_RetryingClientMixin, pymongo.MongoClient[_DocumentType]):  # type: ignore[misc]  # hooks
@@ -205,3 +238,28 @@ class AsyncMongoClient(_RetryingClientMixin, pymongo.AsyncMongoClient[_DocumentT
     if TYPE_CHECKING:
 
         async def __aenter__(self) -> Self: ...
+
+
+def require_own_client(client: object, subject: str) -> None:
+    """Refuse anything but a saferetry client, and say what replaces it. For saferetry's own use."""
+    if isinstance(client, MongoClient | AsyncMongoClient):
+        return
+    given = client.__class__
+    packages = {base.__module__.partition(".")[0] for base in given.__mro__}
+    if given.__name__.endswith(("Database", "Collection")):
+        remedy = "pass the client that it belongs to"
+    elif "mongomock" in packages or "mongomock_motor" in packages:
+        remedy = "use MockClient or AsyncMockClient of saferetry.testing"
+    elif "motor" in packages:
+        remedy = "replace Motor's client: from saferetry import AsyncMongoClient"
+    elif "flask_pymongo" in packages:
+        remedy = "pass the cx of saferetry.integrations.flask.PyMongo"
+    elif isinstance(client, pymongo.AsyncMongoClient):
+        remedy = "from saferetry import AsyncMongoClient"
+    elif isinstance(client, pymongo.MongoClient):
+        remedy = "from saferetry import MongoClient"
+    else:
+        remedy = "pass saferetry.MongoClient(uri), or AsyncMongoClient(uri) for async code"
+    raise ConfigurationError(
+        f"{subject} needs a saferetry client, not {given.__module__}.{given.__qualname__}: {remedy}"
+    )

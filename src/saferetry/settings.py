@@ -48,6 +48,21 @@ def former_setting(settings: Settings, name: str, default: T) -> T:
     return value if isinstance(value, type(default)) else default
 
 
+class _Default(int):
+    """A value that nobody has chosen. A copy of it is a plain integer."""
+
+    def __reduce__(self) -> tuple[type[int], tuple[int]]:
+        return int, (int(self),)
+
+
+_NO_SOCKET_TIMEOUT = _Default(0)
+
+
+def has_chosen_socket_timeout(settings: Settings) -> bool:
+    """Return whether `socket_timeout_ms` was given, even as 0. For saferetry's own use."""
+    return settings.socket_timeout_ms is not _NO_SOCKET_TIMEOUT
+
+
 def _setting(name: str, default: int, *, minimum: int = 0, maximum: int = 2**31 - 1) -> Any:
     """Return a dataclass field whose default is read from the environment."""
 
@@ -77,7 +92,8 @@ class Settings(metaclass=_aliases.AcceptsNewNames):
         retry_ms: how long one command is retried; at most `serverSelectionTimeoutMS`, but after a
             timeout at least three socket timeouts. 0 leaves only PyMongo's own retry.
         handler_retry_ms: how long a handler's call is retried without progress.
-        socket_timeout_ms: `socketTimeoutMS` for a client that sets none; 0 means no timeout.
+        socket_timeout_ms: `socketTimeoutMS` for a client that sets none; 0 means no timeout. If
+            neither gives a value, the first such client of a process logs a warning.
         keep_days: how long idempotency records are kept. It must exceed the topic's retention and
             the redelivery period of any queue.
         max_poll_interval_ms: the `max.poll.interval.ms` of your own consumer loop. If it or
@@ -99,7 +115,7 @@ class Settings(metaclass=_aliases.AcceptsNewNames):
     record_ms: int = _setting("HANDLER_RETRY_MS", 30_000, minimum=1)
     if TYPE_CHECKING:  # `_aliases` makes it the name of the field above
         handler_retry_ms: int = 30_000
-    socket_timeout_ms: int = _setting("SOCKET_TIMEOUT_MS", 0)
+    socket_timeout_ms: int = _setting("SOCKET_TIMEOUT_MS", _NO_SOCKET_TIMEOUT)
     keep_days: int = _setting("KEEP_DAYS", 14, minimum=1, maximum=36_500)
     max_poll_interval_ms: int = _setting("MAX_POLL_INTERVAL_MS", 0)
     max_poll_records: int = _setting("MAX_POLL_RECORDS", 0)
@@ -138,9 +154,10 @@ class Settings(metaclass=_aliases.AcceptsNewNames):
             value = getattr(self, name)
             default = setting.metadata["default"]
             valid = setting.metadata["range"]
-            if type(value) is type(default) and value in valid:
+            kind = bool if isinstance(default, bool) else int
+            if value is default or (type(value) is kind and value in valid):
                 continue
-            if isinstance(default, bool):
+            if kind is bool:
                 expected = "true or false"
             else:
                 expected = f"a whole number from {valid[0]} to {valid[-1]}"

@@ -26,7 +26,7 @@ from saferetry._base.validation import extra
 from saferetry._cli.server_facts import check_facts
 from saferetry._consumer.offsets.store import COLLECTION as OFFSETS_COLLECTION
 from saferetry._driver.check import UNTESTED_REMEDY, untested_version
-from saferetry._driver.topology import is_standalone
+from saferetry._driver.topology import STANDALONE_REMEDY, is_standalone
 from saferetry._driver.types import AnyClient
 from saferetry._health.model import AppReport
 from saferetry._health.problems import Problem, consumer_problems, outbox_problems
@@ -37,7 +37,7 @@ from saferetry._retry.client_state import state_of
 from saferetry._retry.loop import MIN_SOCKET_TIMEOUTS
 from saferetry._retry.max_time import WAIT_GROWTH
 from saferetry._transaction.budget import contention_limit
-from saferetry.client import MongoClient
+from saferetry.client import MongoClient, claim_timeout_warning
 from saferetry.errors import SafeRetryError
 
 _Document = dict[str, Any]
@@ -101,6 +101,7 @@ def examine(
 
 
 def _examine_mongodb(uri: str, versions: str, *, with_facts: bool) -> Iterator[Finding]:
+    claim_timeout_warning()  # a finding says the same
     try:
         with (
             MongoClient[_Document](uri) as client,
@@ -188,7 +189,7 @@ def _check_topology(
             "server",
             f"mongod {server_version}, standalone: a lost reply may lead to a duplicate write, "
             "and the transactions that idempotent handlers need are unavailable",
-            "start mongod with --replSet rs0, then run once in mongosh: rs.initiate()",
+            STANDALONE_REMEDY,
             is_wrong=True,
         )
     found = f"mongod {server_version}, replica set {hello['setName']}"

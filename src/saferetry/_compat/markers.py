@@ -26,7 +26,7 @@ from saferetry._compat.interception import marker_namespaces
 from saferetry._compat.keys import RecordKey
 from saferetry._compat.records import ClientChoice
 from saferetry._compat.settings import log_once, settings_of
-from saferetry._driver.topology import is_standalone
+from saferetry._driver.topology import STANDALONE_REMEDY, is_standalone
 from saferetry._driver.types import AnyClient, AnySession, Document, in_session
 from saferetry._idempotency.model import AlreadyCompletedError
 from saferetry._idempotency.store import RecordStore
@@ -131,7 +131,7 @@ class MarkerStore(RecordStore):
             log_once(f"check that {self._collection.full_name} has a TTL index on `at`")
         require(
             not is_standalone(self.client),
-            'guarantee "transaction" needs a replica set: start mongod with --replSet rs0',
+            f'guarantee "transaction" needs a replica set, not a standalone. {STANDALONE_REMEDY}',
         )
 
     def _create_index(self) -> Steps[None]:

@@ -45,7 +45,8 @@ class Shop:
         self.after_commit: Callable[..., Callable[[Any], Any]]
         self._app: saferetry.App | None = None
         if library == "saferetry":
-            self.client = saferetry.MongoClient(uri)
+            no_timeout = saferetry.Settings(socket_timeout_ms=0)  # unless the URI has one
+            self.client = saferetry.MongoClient(uri, saferetry=no_timeout)
             self._app = saferetry.App("shop", self.client)
             self.once = self._app.once
             self.after_commit = self._app.after_commit

@@ -9,6 +9,12 @@ from pymongo.server_description import ServerDescription
 
 from saferetry._driver.types import Address, AnyClient
 
+STANDALONE_REMEDY = (
+    "Make it a replica set of one member, which keeps its data. saferetry's docs/replica-set.md "
+    "has a compose file, and the steps without Docker: --replSet, --keyFile if there is a login, "
+    "and rs.initiate()"
+)
+
 
 def servers_of(client: AnyClient) -> list[ServerDescription]:
     """Return the servers that a client knows of."""

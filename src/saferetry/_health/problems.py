@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from saferetry._driver.topology import STANDALONE_REMEDY
 from saferetry._health.letters import WaitingLetters
 from saferetry._health.model import AppReport, PartitionReport, Release, TopicReport
 from saferetry._outbox.report import OutboxReport, Queue
@@ -118,7 +119,7 @@ def _server_problems(report: AppReport) -> Iterator[Problem]:
         yield Problem(
             "standalone",
             "MongoDB is a standalone server, which has no transactions.",
-            [Remedy("Start mongod with --replSet rs0, then run once in mongosh: rs.initiate()")],
+            [Remedy(f"{STANDALONE_REMEDY}.")],
         )
     if report.unreadable:
         yield Problem(

@@ -29,7 +29,7 @@ from saferetry._base import own_collections
 from saferetry._base.blame import UnusableValueError
 from saferetry._base.error_codes import Code, code_of
 from saferetry._base.steps import Steps
-from saferetry._driver.topology import is_standalone
+from saferetry._driver.topology import STANDALONE_REMEDY, is_standalone
 from saferetry._driver.types import AnyClient, AnyCollection, AnySession, Document, in_session
 from saferetry._idempotency.model import AlreadyCompletedError, CompletionStore
 from saferetry._identity.batch import BatchIdentity
@@ -136,8 +136,7 @@ class RecordStore(CompletionStore):
         if is_standalone(self.client):
             raise ConfigurationError(
                 "idempotent handlers need transactions, which a standalone server does not have. "
-                "Make it a single-member replica set: start mongod with --replSet rs0, then call "
-                "rs.initiate() once in mongosh"
+                + STANDALONE_REMEDY
             )
 
     def find(

@@ -44,6 +44,7 @@ from saferetry._driver.operation import CODEC_ERRORS, Operation
 from saferetry._driver.resend import Resend, UnsafeResendError
 from saferetry._driver.session import CommandObserver, mark_dirty
 from saferetry._driver.timeouts import enclosing_timeout, remaining_timeout
+from saferetry._driver.topology import STANDALONE_REMEDY
 from saferetry._driver.types import Address, AnySession, Command, Document
 from saferetry._retry.client_state import ClientState
 from saferetry._retry.earlier_copies import check_no_copy_is_running
@@ -70,7 +71,7 @@ _REAP_MARGIN = 1.0  # seconds
 _WIRE_VERSION_5_0 = 13
 
 _UNKNOWN_OUTCOME = "saferetry: this write may have taken effect in part or whole."
-_STANDALONE = "%s is a standalone server: writes cannot be retried. Start mongod with --replSet"
+_STANDALONE = "%s is a standalone server: writes cannot be retried. %s"
 
 _log = logging.getLogger("saferetry")
 
@@ -136,7 +137,8 @@ class RetryLoop(CommandObserver):
             self._attempt.close()
             self._network_error = None  # its traceback refers to this frame
             if self._standalone is not None:  # only now, because a log handler may need the pool
-                _log.warning(_STANDALONE, self._standalone)
+                address = ":".join(str(part) for part in self._standalone if part)
+                _log.warning(_STANDALONE, address, STANDALONE_REMEDY)
 
     def _run_attempts(self) -> Steps[Any]:
         while True:

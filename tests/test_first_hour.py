@@ -1,0 +1,97 @@
+"""What a newcomer is told while setting up, and that following it helps."""
+
+from __future__ import annotations
+
+import re
+from threading import Lock
+
+import mongomock
+import pymongo
+import pytest
+from motor.motor_asyncio import AsyncIOMotorClient
+
+import saferetry
+from saferetry import App, AsyncMongoClient, MongoClient, Settings
+from saferetry.errors import ConfigurationError
+from saferetry.kafka import PollBudget
+from saferetry.testing import MockClient
+from tests.test_docs import ROOT
+
+URI = "mongodb://127.0.0.1:1/shop"
+VARIABLE = "SAFERETRY_SOCKET_TIMEOUT_MS"
+
+
+@pytest.fixture
+def new_process(monkeypatch):
+    """No client has warned of a missing timeout yet."""
+    monkeypatch.setattr(saferetry.client, "_timeout_warning", Lock())
+
+
+@pytest.mark.usefixtures("new_process")
+@pytest.mark.parametrize("client_class", [MongoClient, AsyncMongoClient])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"socketTimeoutMS": None}, {"connectTimeoutMS": 0}, {"serverSelectionTimeoutMS": 500}],
+)
+def test_client_without_a_timeout_warns_once_and_sets_none(client_class, options, caplog):
+    clients = [client_class(URI, connect=False, **options) for _ in range(2)]
+    (warning,) = caplog.messages
+    assert all(word in warning for word in ("hang", "maxTimeMS", "socketTimeoutMS", VARIABLE))
+    assert [client.options.pool_options.socket_timeout for client in clients] == [None, None]
+
+
+@pytest.mark.usefixtures("new_process")
+@pytest.mark.parametrize(
+    ("query", "options", "variable"),
+    [
+        ("?socketTimeoutMS=10000", {}, ""),
+        ("?appName=a&sockettimeoutms=0&w=1", {}, ""),
+        ("?timeoutMS=10000", {}, ""),
+        ("?timeoutMS=0", {}, ""),
+        ("", {"socketTimeoutMS": 10_000}, ""),
+        ("", {"socketTimeoutMS": 0}, ""),
+        ("", {"saferetry": Settings(socket_timeout_ms=0)}, ""),
+        ("", {"saferetry": Settings(disabled=True)}, ""),
+        ("", {}, "10000"),
+        ("", {}, "0"),
+    ],
+)
+def test_timeout_or_explicit_zero_silences_only_that_client(
+    query, options, variable, monkeypatch, caplog
+):
+    monkeypatch.setenv(VARIABLE, variable)
+    MongoClient(URI + query, connect=False, **options).close()
+    assert not caplog.records
+    monkeypatch.setenv(VARIABLE, "")
+    MongoClient(URI, connect=False, saferetry=Settings(retry_ms=5)).close()
+    assert len(caplog.records) == 1
+
+
+@pytest.mark.parametrize("use", [lambda c: App("shop", c), lambda c: PollBudget(1000, 1, client=c)])
+@pytest.mark.parametrize(
+    ("create", "advice"),
+    [
+        (lambda: pymongo.MongoClient(URI, connect=False), "import MongoClient$"),
+        (lambda: pymongo.AsyncMongoClient(URI), "import AsyncMongoClient$"),
+        (lambda: AsyncIOMotorClient(URI), "Motor.*import AsyncMongoClient$"),
+        (lambda: type("Own", (AsyncIOMotorClient,), {})(URI), "Motor.*import AsyncMongoClient$"),
+        (mongomock.MongoClient, "MockClient"),
+        (lambda: MongoClient(URI, connect=False).shop, "the client that it belongs to"),
+        (lambda: MockClient().shop, "the client that it belongs to"),
+        (lambda: URI, r"saferetry\.MongoClient\(uri\)"),
+    ],
+)
+def test_foreign_client_is_told_what_replaces_it(use, create, advice):
+    with pytest.raises(ConfigurationError, match=advice):
+        use(create())
+
+
+def test_standalone_server_leads_to_the_page_with_the_compose_file(standalone, caplog):
+    with MongoClient(standalone.uri) as client:
+        app = App("shop", client, database="shop")
+        with pytest.raises(ConfigurationError) as refusal:
+            app.once(key="order")(lambda order: None)("order-1")
+    warning = caplog.messages[0]
+    assert warning.startswith(f"127.0.0.1:{standalone.port} is a standalone server")
+    for message in (warning, str(refusal.value)):
+        assert "compose.yaml" in (ROOT / re.search(r"docs/\S+\.md", message)[0]).read_text()
