@@ -2,11 +2,13 @@
 #   make demo          real faults on a real mongod: what PyMongo does, what saferetry does
 #   make test          lint, types, layers, packages and the tests, on MongoDB 8.0; another series: MONGODB=7.0
 #   make test-fast     the tests that need no server, in under a minute
-#   make test-python   those and a few with servers, on Python 3.14 and its free-threaded build from conda-forge
+#   make test-python   those and a few with servers, on Python 3.15 and free-threaded 3.14 from conda-forge
 #   make pytest        the tests alone: PYTEST_ARGS=tests/retry; with another driver: PYMONGO=4.17.0
 #                      with the async twins and slices that `make test` leaves out: MARKS=
 #   make test-slices   short runs of the campaigns, the chaos runs and the driver's suite; needs Java 17 and Maven
 #   make example       the example service's types and tests, against the built wheel
+#   make installers    pip, uv and Poetry each install the wheel, the clone and its git URL into a new project
+#   make compose       the manual's compose files on a real mongod, without Docker; needs Node.js and npm, for mongosh
 #   make alerts        the tests of the example's alert rules; needs Prometheus's promtool: PROMTOOL=its-path
 #   make test-kafka    the Kafka tests on Apache Kafka; needs Java 17 and Maven. Another client: CONFLUENT_KAFKA=2.13.0
 #   make test-upgrade  releases 0.1 to 0.4 beside this one, on Apache Kafka; needs the git history
@@ -61,14 +63,14 @@ unexport PYTHONDONTWRITEBYTECODE
 # Some tests run scripts from the same directory.
 HAS_ROOM_IN_MEMORY = $(shell grep -qs ' /dev/shm .*noexec' /proc/mounts || \
 	df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 > 8 * 1024 * 1024')
-pytest test-kafka test-slices test-upgrade: export TMPDIR ?= $(if $(HAS_ROOM_IN_MEMORY),/dev/shm,/tmp)
+pytest compose test-kafka test-slices test-upgrade: export TMPDIR ?= $(if $(HAS_ROOM_IN_MEMORY),/dev/shm,/tmp)
 
 ifdef MONGODB
 export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help mongod kafka agents demo test test-fast test-python test-slices test-kafka test-upgrade chaos chaos-outbox chaos-lag pytest matrix lint format packages example alerts campaign campaign-long rollbacks mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
+.PHONY: help mongod kafka agents demo test test-fast test-python test-slices test-kafka test-upgrade chaos chaos-outbox chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
 .DELETE_ON_ERROR:
 
 help:
@@ -110,9 +112,9 @@ test: mongod
 test-fast: $(VENV)/.dev
 	$(BIN)/pytest -m "not server" $(PYTEST_ARGS)
 
-# Both builds side by side. Each keeps its environment: make campaign VENV=.out/venv-3.14t
-test-python: mongod .out/python-3.14/bin/python .out/python-3.14t/bin/python
-	$(MAKE) --no-print-directory --jobs 2 --keep-going --output-sync=recurse test-python-3.14 test-python-3.14t
+# Both side by side. Each keeps its environment: make campaign VENV=.out/venv-3.14t
+test-python: mongod .out/python-3.15/bin/python .out/python-3.14t/bin/python
+	$(MAKE) --no-print-directory --jobs 2 --keep-going --output-sync=recurse test-python-3.15 test-python-3.14t
 
 .out/python-%/bin/python: | $(VENV)/.dev
 	$(BIN)/python -m tests.support.interpreters $* .out/python-$*
@@ -124,7 +126,7 @@ test-python-3.14t: export PYTEST_ADDOPTS := --ignore tests/demo/test_binaries.py
 test-python-%:
 	$(MAKE) --no-print-directory test-fast PYTHON=.out/python-$*/bin/python VENV=.out/venv-$*
 	.out/venv-$*/bin/pytest -m server tests/transaction/test_inherited_context.py tests/transaction/test_context.py \
-		tests/idempotency/test_concurrent_calls.py tests/consumer/test_annotations.py
+		tests/idempotency/test_concurrent_calls.py tests/consumer/test_annotations.py tests/test_client.py
 
 pytest: mongod
 	$(PYTEST) -m "$(MARKS)" $(PYTEST_ARGS)
@@ -204,6 +206,19 @@ example: mongod packages
 	cd examples/order_service && $(WHEEL_PYTHON) -m mypy --strict orders tests
 	cd examples/order_service && $(WHEEL_PYTHON) -m mypy --strict -c "$$(cat ../../tests/import_swap_types.py)"
 	cd examples/order_service && $(WHEEL_PYTHON) -m pytest
+
+# The installers in their newest versions, as users have them.
+installers: packages
+	$(PYTHON) -m venv --without-pip .out/installers
+	$(BIN)/python -m pip --python .out/installers install $(PIP_OPTIONS) --upgrade poetry uv
+	PATH="$(abspath .out/installers/bin):$$PATH" $(BIN)/pytest tests/installer_cases.py
+
+compose: mongod .out/mongosh/node_modules/.bin/mongosh
+	PATH="$(abspath .out/mongosh/node_modules/.bin):$$PATH" $(BIN)/pytest --numprocesses 2 tests/compose_cases.py
+
+# Its optional parts would be compiled or downloaded from elsewhere.
+.out/mongosh/node_modules/.bin/mongosh:
+	npm install --silent --prefix .out/mongosh --ignore-scripts --omit=optional --no-audit --no-fund mongosh@2.12.0
 
 alerts:
 	$(PROMTOOL) check rules examples/prometheus/alerts.yml

@@ -30,6 +30,7 @@ jobs:
           - {python: "3.12", make: test MONGODB=8.0}
           - {python: "3.13", make: test MONGODB=8.0}
           - {python: "3.14", make: test MONGODB=8.0}
+          - {python: "3.15", make: demo test MONGODB=8.0}
           # Each MongoDB, with the async twins and the slices
           - {python: "3.11", make: matrix VERSIONS=6.0}
           - {python: "3.12", make: matrix VERSIONS=7.0}
@@ -41,7 +42,7 @@ jobs:
           - {python: "3.13", make: pytest MONGODB=8.0 PYMONGO=4.19.0}
           # Apache Kafka, the earlier releases, and what users see first
           - {python: "3.11", make: test-kafka test-slices test-upgrade MONGODB=8.0}
-          - {python: "3.11", make: demo example docs MONGODB=8.0}
+          - {python: "3.11", make: demo example installers compose docs MONGODB=8.0}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -64,7 +65,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.14"]
+        python: ["3.11", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
