@@ -11,7 +11,7 @@
 #   make compose       the manual's compose files on a real mongod, without Docker; needs Node.js and npm, for mongosh
 #   make alerts        the tests of the example's alert rules; needs Prometheus's promtool: PROMTOOL=its-path
 #   make test-kafka    the Kafka tests on Apache Kafka; needs Java 17 and Maven. Another client: CONFLUENT_KAFKA=2.13.0
-#   make test-upgrade  releases 0.1 to 0.4 beside this one, on Apache Kafka; needs the git history
+#   make test-upgrade  releases 0.1 to 0.5 beside this one, on Apache Kafka; needs the git history
 #   make chaos         consumers under faults on three Kafka brokers: MESSAGES=20000 MODES=batch PROTOCOLS=consumer
 #   make chaos-outbox  topic to MongoDB to topic under faults: MESSAGES=20000 MODES=batch TOPOLOGY=sharded BROKERS=3
 #   make chaos-lag     the same with guarded handlers under lag and rollbacks: ROUNDS=3 MODES=batch TOPOLOGY=sharded

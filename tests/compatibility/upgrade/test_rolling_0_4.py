@@ -34,11 +34,14 @@ class BatchDeployment(OutboxDeployment):
 
 @pytest.mark.parametrize("role", ["caller", "consumer"])
 def test_an_upgrade_and_a_downgrade_do_all_work_once(role, open_shop, uri, tmp_path):
-    shop = open_shop(partitions=PARTITIONS)
+    roll_up_and_back("0.4", role, open_shop(partitions=PARTITIONS), uri, tmp_path)
+
+
+def roll_up_and_back(release, role, shop, uri, tmp_path):
     placed = f"{shop.name}.placed"
     shop.kafka.create_topic(placed)
     shop.db.create_collection("effects")
-    old = releases.extract("0.4", tmp_path)
+    old = releases.extract(release, tmp_path)
     new = releases.CURRENT
     with ExitStack() as cleanup:
         deployment = BatchDeployment(role, shop, uri, tmp_path, cleanup)
@@ -76,6 +79,10 @@ def test_release_0_4_finishes_what_this_release_has_begun(
     for released, current in zip(finished["reports"], begun["reports"], strict=True):
         if released["name"] != "status of an outbox":  # its items may be overdue by now
             assert list(reports_0_4.differences(released, current, released["name"])) == []
+    assert_all_is_delivered(database, own_kafka, items, finished["calls"])
+
+
+def assert_all_is_delivered(database, kafka, items, calls):
     sent = [
         f"{topic}/{offset}"
         for topic, amounts in consumer_0_4.MESSAGES.items()
@@ -83,7 +90,7 @@ def test_release_0_4_finishes_what_this_release_has_begun(
     ]
     sent.remove("sales/3")  # discarded
     assert sorted(effect["origin"] for effect in database.sales.find()) == sorted(sent)
-    calls = sorted((name, key) for name, key, _arguments in finished["calls"])
-    assert calls == sorted((item["call"], item["id"]) for item in items if "call" in item)
-    values = [message.value() for message in read_to_end(own_kafka, outbox_0_3.TOPIC)]
+    made = sorted((name, key) for name, key, _arguments in calls)
+    assert made == sorted((item["call"], item["id"]) for item in items if "call" in item)
+    values = [message.value() for message in read_to_end(kafka, outbox_0_3.TOPIC)]
     assert values == [b"opened", '{"note": "café"}'.encode(), b"\x00\xff", None, b"closed"]

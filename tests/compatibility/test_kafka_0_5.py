@@ -1,0 +1,77 @@
+"""A consumer continues with the offsets, refusals and dead letters of 0.5, and the commands report them in the same JSON.
+
+The broker is new, so Kafka has no offsets to help it.
+"""
+
+import json
+from operator import itemgetter
+
+import pytest
+from bson import json_util
+
+from saferetry import MongoClient
+from saferetry.errors import SafeRetryError
+from tests.compatibility import consumer_0_4, consumer_0_5, fixtures, metrics_0_3, processes, reports_0_5, restore_0_5, stages_0_5
+from tests.compatibility import test_kafka_0_4 as checks
+from tests.compatibility.consumer_0_2 import run_until
+from tests.support.broker import Broker
+
+pytestmark = pytest.mark.xdist_group("kafka_0_5")
+STORED = restore_0_5.load()
+
+
+@pytest.fixture(scope="module")
+def kafka():
+    """One broker for all tests. Those that only read come first, and only one produces to each topic."""
+    with Broker(dedicated=True) as broker:
+        stages_0_5.create_topics(broker)
+        for letter in STORED["dead_letters"]:
+            broker.produce(consumer_0_4.DEAD_LETTERS, letter["value"], key=letter["key"], headers=dict(letter["headers"]))
+        yield broker
+
+
+@pytest.fixture
+def database(mongod, admin, kafka):
+    consumer_0_4.fixes.clear()
+    with restore_0_5.restored(admin, kafka) as database, MongoClient(mongod.uri) as client:
+        stages_0_5.connect(client)
+        yield client[database.name]
+
+
+def test_the_commands_print_what_they_did(database, mongod, kafka):
+    printed = reports_0_5.run_all(f"mongodb://127.0.0.1:{mongod.port}/{database.name}?directConnection=true", kafka.address)
+    assert list(map(itemgetter("name"), printed)) == list(map(itemgetter("name"), STORED["reports"]))
+    for released, current in zip(STORED["reports"], json_util.loads(json.dumps(printed)), strict=True):
+        assert reports_0_5.differences(released, current) == []
+
+
+def test_a_redrive_leaves_out_redriven_and_discarded_letters(database, kafka):
+    checks.test_a_redrive_leaves_out_redriven_and_discarded_letters(database, kafka)
+
+
+def test_a_refused_offset_stays_refused_until_a_seek(database, kafka):
+    with pytest.raises(SafeRetryError, match="another message in the place"):
+        run_until(consumer_0_5.consumer_of("audits"), kafka, database.audited.find_one)
+    stages_0_5.resume_consumers(database, kafka)
+    assert sorted(each["origin"] for each in database.audited.find()) == ["audits/1", "imports/1"]
+
+
+def test_the_last_processed_message_still_identifies_the_log(database, kafka):
+    database.saferetry_progress.update_one({"_id.topic": "returns", "next": 3}, {"$inc": {"last.timestamp": -1}})
+    with pytest.raises(SafeRetryError, match="another message in the place"):
+        run_until(consumer_0_4.consumer_of("returns"), kafka, lambda: False)
+
+
+def test_only_messages_after_the_stored_offset_are_processed(database, kafka):
+    checks.test_only_messages_after_the_stored_offset_are_processed(database, kafka)
+
+
+def test_stored_failures_count_towards_the_limit(database, kafka):
+    checks.test_stored_failures_count_towards_the_limit(database, kafka)
+
+
+def test_every_metric_keeps_its_name_type_and_labels(kafka, mongod, database_name):
+    kafka.create_topic(metrics_0_3.TOPIC)
+    kafka.produce(metrics_0_3.TOPIC, b"order")
+    current = processes.call("metrics_0_5:main", mongod.uri, database_name, kafka.address)
+    assert [metric for metric in fixtures.load("api_0_5")["metrics"] if metric not in current] == []

@@ -1,0 +1,70 @@
+"""Work that 0.5 finished is skipped, and its records still tell other work from it."""
+
+import pytest
+
+from saferetry import AsyncMongoClient, MongoClient
+from saferetry.errors import KeyReusedError
+from tests.compatibility import handlers_0_4, restore_0_5
+from tests.compatibility import handlers_0_5 as service
+from tests.compatibility.handlers_0_2 import confluent_message
+from tests.compatibility.handlers_0_3 import describe
+from tests.compatibility.handlers_0_5 import sent
+
+RESULTS = dict(restore_0_5.load()["results"])
+CALLS = handlers_0_4.CALLS | service.CALLS
+
+
+@pytest.fixture(scope="module")
+def database(mongod, admin):
+    with restore_0_5.restored(admin) as database, MongoClient(mongod.uri) as client:
+        service.connect(client)
+        yield database
+
+
+@pytest.fixture(autouse=True)
+def no_executions_yet(database):
+    service.executions.clear()
+
+
+@pytest.mark.parametrize("name", sorted(RESULTS.keys() - {"async"} | CALLS.keys()))
+def test_a_finished_call_is_skipped_and_returns_the_same_value_and_type(name):
+    assert describe(CALLS[name]()) == RESULTS[name]
+    assert service.executions == []
+
+
+async def test_finished_async_calls_are_skipped(mongod):
+    async with AsyncMongoClient(mongod.uri) as client:
+        handlers_0_4.connect_async(client)
+        assert describe(await handlers_0_4.async_calls()) == RESULTS["async"]
+    assert service.executions == []
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        pytest.param(lambda: service.under_own_key("order-7", sent(2, timestamp=1)), id="producer's duplicate"),
+        pytest.param(lambda: service.changing_its_message(sent(1, b"used up")), id="message as the handler left it"),
+        pytest.param(lambda: service.comparing_nothing(sent(1, b"pen")), id="value that is not compared"),
+        pytest.param(lambda: handlers_0_4.with_changed_argument({"number": 7, "status": "paid"}), id="argument as the handler left it"),
+        pytest.param(lambda: handlers_0_4.on_batch(handlers_0_4.polled(2, 3, 4)), id="batch that is cut differently"),
+    ],
+)
+def test_an_equivalent_call_is_skipped(call):
+    call()
+    assert service.executions == []
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        pytest.param(lambda: service.under_own_key("order-7", sent(2, b"pen")), id="another message"),
+        pytest.param(lambda: service.under_own_key("order-7", sent(1, timestamp=1)), id="recreated topic"),
+        pytest.param(lambda: service.comparing_nothing(sent(1, timestamp=1)), id="recreated topic, nothing compared"),
+        pytest.param(lambda: service.changing_its_message(sent(1, b"pen")), id="neither form of a changed message"),
+        pytest.param(lambda: handlers_0_4.on_batch([confluent_message(2, b"pen")]), id="message of a batch"),
+    ],
+)
+def test_different_work_under_a_stored_key_is_refused(call):
+    with pytest.raises(KeyReusedError):
+        call()
+    assert service.executions == []
