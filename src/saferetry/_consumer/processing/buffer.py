@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Sequence
+from itertools import accumulate
 
 from confluent_kafka import Message
 
-from saferetry._kafka.messages import size_of
+from saferetry._kafka.messages import offset_of, size_of
 
 # At these sizes a partition stops fetching. They exceed one fetch, which a pause may waste.
 _MAX_MESSAGES = 100_000
@@ -72,6 +74,13 @@ class MessageBuffer:
         self._messages.popleft()
         self._bytes_removed += self._sizes.popleft()
 
+    def remove_below(self, offset: int) -> None:
+        """Discard the oldest messages, up to the first that has this offset or a higher one."""
+        messages = self._messages
+        while messages and offset_of(messages[0]) < offset:
+            messages.popleft()
+            self._bytes_removed += self._sizes.popleft()
+
     def clear(self) -> None:
         """Discard all messages. No worker may be using the buffer."""
         self.complete_below = 0
@@ -128,17 +137,16 @@ class BufferPool:
 
         An empty buffer always gets one.
         """
-        length, size = len(buffer), buffer.size
-        sizes: list[int] = []
-        for message in messages:
-            if not self._is_within_share(1.0, length + len(sizes), size):
-                break
-            message_size = size_of(message)
-            sizes.append(message_size)
-            size += message_size
-            self._messages += 1
-            self._bytes += message_size
-        return sizes
+        sizes = list(map(size_of, messages))
+        bytes_before = list(accumulate(sizes, initial=0))
+
+        def is_refused(index: int) -> bool:
+            return not self._is_within_share(1.0, buffer, index, bytes_before[index])
+
+        count = bisect_left(range(len(sizes)), True, key=is_refused)
+        self._messages += count
+        self._bytes += bytes_before[count]
+        return sizes[:count]
 
     def is_full(self, buffer: MessageBuffer) -> bool:
         """Return whether a buffer should fetch no more, although it takes what has been fetched."""
@@ -147,18 +155,21 @@ class BufferPool:
     def needs_refill(self, buffer: MessageBuffer) -> bool:
         """Return whether a buffer has enough room to be worth a fetch."""
         is_low = len(buffer) < _MAX_MESSAGES / 2 and buffer.size < _MAX_BYTES / 2
-        return is_low and self._is_within_share(0.5, len(buffer), buffer.size)
+        return is_low and self._is_within_share(0.5, buffer)
 
     @property
     def _moving_part(self) -> float:
         messages = self._messages - self._stalled_messages
         return _part_of_pool(messages, self._bytes - self._stalled_bytes)
 
-    def _is_within_share(self, utilization: float, length: int, size: int) -> bool:
+    def _is_within_share(
+        self, utilization: float, buffer: MessageBuffer, more_messages: int = 0, more_bytes: int = 0
+    ) -> bool:
         """Return whether each limit is met by the pool, or would be if all buffers were alike."""
-        max_messages, max_bytes = utilization * _POOL_MESSAGES, utilization * _POOL_BYTES
-        has_messages = self._messages < max_messages or length * self._buffer_count < max_messages
-        return has_messages and (self._bytes < max_bytes or size * self._buffer_count < max_bytes)
+        length, size = len(buffer) + more_messages, buffer.size + more_bytes
+        messages = min(self._messages + more_messages, length * self._buffer_count)
+        total_size = min(self._bytes + more_bytes, size * self._buffer_count)
+        return messages < utilization * _POOL_MESSAGES and total_size < utilization * _POOL_BYTES
 
 
 def _part_of_pool(messages: int, size: int) -> float:

@@ -260,9 +260,12 @@ class Partition:
             if offset >= self._position:
                 self._failures.report_lost_letter()
                 return True
-            if offset == self.store.pending_dead_letter:
-                self._failures.settle_pending(message)
-            self.buffer.remove_first()
+            if self.store.pending_dead_letter is None:
+                self.buffer.remove_below(self._position)
+            else:
+                if offset == self.store.pending_dead_letter:
+                    self._failures.settle_pending(message)
+                self.buffer.remove_first()
             self._end_pause()
         return False
 
