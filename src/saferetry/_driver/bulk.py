@@ -139,9 +139,7 @@ class Bulk(ABC):
             complete: returns the final form of a document to insert.
         """
         if not self._is_detached:
-            self._ops = [
-                (kind, self._completed(kind, copy(op), complete)) for kind, op in self._ops
-            ]
+            self._ops = self._copied_ops(copy, complete)
             self._raw.let = copy(self._raw.let)
             self._raw.comment = copy(self._raw.comment)
             self._is_detached = True
@@ -180,8 +178,9 @@ class Bulk(ABC):
             only: the indexes of the operations to send, in ascending order; by default all.
         """
         end = min(self._excluded, default=self.size) if self.is_ordered else self.size
-        chosen = range(end) if only is None else (index for index in only if index < end)
-        indexes = [index for index in chosen if index not in self._excluded]
+        indexes = list(range(end)) if only is None else [index for index in only if index < end]
+        if self._excluded:
+            indexes = [index for index in indexes if index not in self._excluded]
         rebind(self._send, "full_result", self._empty_result())
         self._raw.retrying = False
         self._raw.started_retryable_write = False
@@ -194,8 +193,8 @@ class Bulk(ABC):
         return {name: None if name == "error" else type(result[name])() for name in result}
 
     @abstractmethod
-    def _completed(self, kind: object, op: Document, complete: _Rewrite) -> Document:
-        """Return an operation, with the function applied to its document if it is an insert."""
+    def _copied_ops(self, copy: _Rewrite, complete: _Rewrite) -> list[tuple[Any, Document]]:
+        """Return copies of the operations, with `complete` applied to each inserted document."""
 
     @abstractmethod
     def _upserted_ids(self) -> dict[int, object]:
@@ -246,8 +245,11 @@ class CollectionBulk(Bulk):
         self._raw.retrying = self._raw.current_run is not None
         return self._send(*arguments)
 
-    def _completed(self, kind: object, op: Document, complete: _Rewrite) -> Document:
-        return complete(op) if kind == _KINDS.index("insert") else op
+    def _copied_ops(self, copy: _Rewrite, complete: _Rewrite) -> list[tuple[Any, Document]]:
+        insert = _KINDS.index("insert")
+        return [
+            (kind, complete(copy(op)) if kind == insert else copy(op)) for kind, op in self._ops
+        ]
 
     def _upserted_ids(self) -> dict[int, object]:
         return {each["index"]: each["_id"] for each in self.result["upserted"]}
@@ -255,8 +257,9 @@ class CollectionBulk(Bulk):
     def _restart_with(self, indexes: list[int]) -> None:
         raw = self._raw
         runs = list(filter(None, raw.gen_ordered() if raw.ordered else raw.gen_unordered()))
-        for run in runs:
-            run.index_map = [indexes[position] for position in run.index_map]
+        if indexes != list(range(self.size)):
+            for run in runs:
+                run.index_map = [indexes[position] for position in run.index_map]
         rebind(self._send, "generator", iter(runs))
         raw.current_run = None
         raw.next_run = None
@@ -369,8 +372,12 @@ class ClientBulk(Bulk):
             inserted_id = self._originals[index][1]["document"].get("_id")
             result["insertResults"][index] = InsertOneResult(inserted_id, acknowledged=True)
 
-    def _completed(self, kind: object, op: Document, complete: _Rewrite) -> Document:
-        return {**op, "document": complete(op["document"])} if kind == "insert" else op
+    def _copied_ops(self, copy: _Rewrite, complete: _Rewrite) -> list[tuple[Any, Document]]:
+        copies = ((kind, copy(op)) for kind, op in self._ops)
+        return [
+            (kind, {**op, "document": complete(op["document"])} if kind == "insert" else op)
+            for kind, op in copies
+        ]
 
     def _upserted_ids(self) -> dict[int, object]:
         results = self.result["updateResults"].items()

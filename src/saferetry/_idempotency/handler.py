@@ -18,7 +18,7 @@ from saferetry._driver.backend import is_async
 from saferetry._driver.types import AnyClient
 from saferetry._idempotency.change_events import warn_if_own_event
 from saferetry._idempotency.model import Failure
-from saferetry._identity.batch import BatchEntry, BatchIdentity, uncompared_data
+from saferetry._identity.batch import BatchIdentity, uncompared_data
 from saferetry._identity.call import CallIdentity, Resend
 from saferetry._identity.faststream import require_safe_nack
 from saferetry._identity.fingerprint import (
@@ -228,19 +228,19 @@ class Handler:
             KeyReusedError: two different messages have the same position.
         """
         shared = self.identify(app, "", instance, batch.shared_arguments)
-        entries: dict[str, BatchEntry] = {}
+        entries: dict[str, MessageMark] = {}
         indexes = []
         for index, message in enumerate(batch.messages):
             if message is not None:
                 mark = self._fingerprint_rule.mark_of(batch.parameter, message)
-                first = entries.setdefault(message.position, BatchEntry(index, mark))
-                if first.mark != mark:
+                first = entries.setdefault(message.position, mark)
+                if first is not mark:
+                    if first == mark:
+                        continue
                     raise KeyReusedError(
                         f"{self.origin}: the batch has two different messages at "
                         f"{message.position}. Give each cluster's messages a handler of their own"
                     )
-                if first.index != index:
-                    continue
             indexes.append(index)
         key = ",".join(entries)
         for other in enclosing:

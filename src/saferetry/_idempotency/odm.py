@@ -53,15 +53,16 @@ class DocumentSnapshot:
         self._states: dict[int, _ObjectState] = {}
         self._shared: set[int] = set()
         self._owner: object = None
+        self._classes = _imported(_DOCUMENT_CLASSES)
 
     def search(self, value: object) -> None:
         """Save the documents that a value is or holds."""
-        if classes := _imported(_DOCUMENT_CLASSES):
-            self._search(value, classes, _SEARCH_DEPTH)
+        if self._classes:
+            self._search(value, self._classes, _SEARCH_DEPTH)
 
     def add(self, model: object) -> None:
         """Save a Pydantic model or a dataclass instance, and treat it like a document."""
-        self._save(model, _imported(_DOCUMENT_CLASSES))
+        self._save(model, self._classes)
 
     def acquire(self) -> None:
         """Begin an attempt, and note which documents other transactions are using."""

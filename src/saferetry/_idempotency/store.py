@@ -39,7 +39,7 @@ from saferetry._retry.setup import Setup
 from saferetry._transaction.base import Transaction
 from saferetry._transaction.durability import majority_wait_seconds
 from saferetry._values.codec import Encoded
-from saferetry._values.serialization import MAX_DOCUMENT_BYTES, codec_of
+from saferetry._values.serialization import MAX_DOCUMENT_BYTES, FinalDocument, codec_of
 from saferetry.errors import ConfigurationError
 
 COLLECTION = own_collections.RECORDS.name
@@ -236,7 +236,7 @@ class RecordStore(CompletionStore):
     def _save_messages(
         self, identity: BatchIdentity, dates: dict[str, dt.datetime], session: AnySession
     ) -> Steps[None]:
-        records = [{**record, **dates} for record in identity.new_records()]
+        records = [FinalDocument(record, **dates) for record in identity.new_records()]
         if not records:
             return
         try:

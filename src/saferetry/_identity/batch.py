@@ -22,31 +22,18 @@ _USUAL_NAMES = ("message", "msg", "m", "record", "event")
 _UNCOMPARED_FIELD = "uncompared"
 
 
-@dataclass(frozen=True, slots=True)
-class BatchEntry:
-    """A message that needs a record.
-
-    Attributes:
-        index: its place in the batch.
-        mark: what its record says about it.
-    """
-
-    index: int
-    mark: MessageMark
-
-
 @dataclass(slots=True, kw_only=True)
 class BatchIdentity(CallIdentity):
     """Names the messages of one transaction. The fingerprint is that of the other arguments.
 
     Attributes:
-        entries: the messages, by position.
+        entries: what each message's record says about it, by position.
         batch: the call's arguments.
         rule: the handler's `same=` option.
         uncompared: a hash of each argument that the option leaves out, and that may be a total.
     """
 
-    entries: Mapping[str, BatchEntry]
+    entries: Mapping[str, MessageMark]
     batch: PolledBatch
     rule: FingerprintRule
     uncompared: Mapping[str, str]
@@ -67,9 +54,8 @@ class BatchIdentity(CallIdentity):
             shared[_UNCOMPARED_FIELD] = dict(self.uncompared)
         fields = {**self._common_fields(), BATCH_FIELD: shared}
         changed = after.entries if isinstance(after, BatchIdentity) else {}
-        for record_id, (position, entry) in zip(self.record_ids, self.entries.items(), strict=True):
-            message = message_fields(entry.mark, changed.get(position, entry).mark)
-            yield {"_id": record_id, **fields, **message}
+        for record_id, (position, mark) in zip(self.record_ids, self.entries.items(), strict=True):
+            yield {"_id": record_id, **fields, **message_fields(mark, changed.get(position))}
 
     def indivisible_argument(self) -> str | None:
         """Return an argument that would take effect again for each part of this batch, if any."""
@@ -89,7 +75,7 @@ class BatchIdentity(CallIdentity):
         has_same_arguments = all(self.has_same_arguments(each, client) for each in calls if each)
         for position, record in records.items():
             self._check_same_function(record, client)
-            self._check_same_message(record, self.entries[position].mark, client)
+            self._check_same_message(record, self.entries[position], client)
         if 0 < len(records) < len(self.entries):
             self._check_can_be_cut(calls, client, is_constant=has_same_arguments and all(calls))
         if not has_same_arguments:
@@ -100,9 +86,9 @@ class BatchIdentity(CallIdentity):
                 f"be left out with same=({self.batch.parameter!r},)"
             )
         for position, record in records.items():
-            entry = self.entries[position]
-            if record.keys().isdisjoint((BATCH_FIELD, MESSAGE_FIELD)) and entry.mark.digest:
-                self._check_older_record(record, entry, client)
+            is_older = record.keys().isdisjoint((BATCH_FIELD, MESSAGE_FIELD))
+            if is_older and self.entries[position].digest:
+                self._check_older_record(record, self.batch.index_of[position], client)
             self._check_same_databases(record)
 
     def _check_can_be_cut(
@@ -137,9 +123,9 @@ class BatchIdentity(CallIdentity):
                 "inside the function. Declare FastStream's body as list[...]"
             )
 
-    def _check_older_record(self, record: Document, entry: BatchEntry, client: AnyClient) -> None:
+    def _check_older_record(self, record: Document, index: int, client: AnyClient) -> None:
         """Compare a message with a record of 0.2 or 0.3, which hashed its parameter's name too."""
-        arguments = self.batch.shared_arguments | self.batch.own_arguments(entry.index)
+        arguments = self.batch.shared_arguments | self.batch.own_arguments(index)
         for names in self._names_in_single_form():
             try:
                 rule = self.rule.renamed(names)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 from saferetry._identity.batch_data import has_item_for_each, item_count
@@ -74,6 +75,12 @@ class PolledBatch:
         batch = copy.copy(self)
         batch.messages = [_consumed_message(x, self._origin, self.parameter) for x in self.items]
         return batch
+
+    @cached_property
+    def index_of(self) -> dict[str, int]:
+        """The index of the first message at each position."""
+        numbered = reversed(list(enumerate(self.messages)))
+        return {message.position: index for index, message in numbered if message is not None}
 
     def uncut_data(self, *, of_any_length: bool) -> Iterator[str]:
         """Yield the shared arguments that may hold data of the messages, which `select` would keep.

@@ -162,7 +162,7 @@ class StatementLog:
             if bulk.size > _MAX_BULK_SIZE:
                 self.can_replay = False
             if self.can_replay:
-                bulk.detach(partial(snapshot, codec=codec), with_id)
+                bulk.detach(lambda value: snapshot(value, codec), with_id)
             yield from self._send_bulk(operation, bulk)
         except OperationFailure as exc:
             if not (operation.is_read or classify(exc, has_authenticated=True).may_pass):

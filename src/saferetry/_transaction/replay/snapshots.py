@@ -18,13 +18,14 @@ from bson.errors import InvalidBSON
 from bson.raw_bson import RawBSONDocument
 
 from saferetry._driver.types import Document
-from saferetry._values.serialization import SCALAR_TYPES
+from saferetry._values.serialization import SCALAR_TYPES, FinalDocument
 
 _SET_ANEW_ON_EACH_SEND = frozenset(
     {"getMore", "lsid", "maxTimeMS", "readConcern", "startTransaction", "txnNumber"}
     | {"$clusterTime", "$db"}
 )
-_IMMUTABLE = SCALAR_TYPES | {Binary, Decimal128, Int64, ObjectId, Timestamp, UUID, datetime}
+_BSON_SCALARS = {Binary, Decimal128, Int64, ObjectId, Timestamp, UUID, datetime}
+_IMMUTABLE = SCALAR_TYPES | _BSON_SCALARS | {FinalDocument}
 _LOSSLESS = CodecOptions(RawBSONDocument, datetime_conversion=DatetimeConversion.DATETIME_MS)
 _UPDATE_FIELDS = ("u", "updateMods", "update")  # in `update`, `bulkWrite` and `findAndModify`
 
@@ -55,19 +56,18 @@ def encoded(document: Document, codec: CodecOptions[Any]) -> RawBSONDocument:
 
 
 def _copy(value: Any, codec: CodecOptions[Any]) -> Any:
+    if type(value) is dict:
+        copy = value.copy()
+        for name, part in copy.items():
+            if type(part) not in _IMMUTABLE:
+                copy[name] = _copy(part, codec)
+        return copy
     if type(value) in _IMMUTABLE:
         return value
-    if type(value) is dict and _IMMUTABLE.issuperset(map(type, value.values())):
-        return value.copy()  # the usual document, without a step in Python for each field
     if isinstance(value, (list, tuple)):
-        return [_copy(part, codec) for part in value]
-    if type(value) is dict or (
-        isinstance(value, Mapping) and not isinstance(value, RawBSONDocument)
-    ):
-        return {
-            name: part if type(part) in _IMMUTABLE else _copy(part, codec)
-            for name, part in value.items()
-        }
+        return [part if type(part) in _IMMUTABLE else _copy(part, codec) for part in value]
+    if isinstance(value, Mapping) and not isinstance(value, RawBSONDocument):
+        return {name: _copy(part, codec) for name, part in value.items()}
     return RawBSONDocument(bson.encode({"value": value}, codec_options=codec), _LOSSLESS)["value"]
 
 
