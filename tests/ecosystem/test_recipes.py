@@ -17,12 +17,14 @@ from unittest import mock
 import celery
 import httpx
 import mongoengine
+import odmantic
 import pymongo
 import pytest
 from celery.contrib.testing.worker import start_worker
 from werkzeug.exceptions import NotFound
 
-from saferetry.errors import TransactionUsageError
+from saferetry import App
+from saferetry.errors import ConfigurationError, TransactionUsageError
 from tests.ecosystem.conftest import Shop
 from tests.support import eventually, random_name
 from tests.support.broker import Broker
@@ -271,3 +273,44 @@ def test_celery_with_mongodb_as_broker_and_backend(shop: Shop) -> None:
         with pytest.raises(TransactionUsageError, match="outside_transaction"):
             forgetful.delay().get(timeout=60)
     assert_one_order(shop, order_id, order_id)
+
+
+async def test_motor_applies_each_write_once_and_is_refused_by_an_app(shop):
+    with closing(importlib.import_module("motor_shop").client) as client:
+        orders = client.get_default_database().orders
+        increment = {"$inc": {"n": 1}}
+        writes = [
+            ("insert", lambda: orders.insert_many([{"_id": n, "n": 0} for n in range(3)])),
+            ("insert", lambda: orders.insert_one({"_id": 3, "n": 0})),
+            ("update", lambda: orders.update_one({"_id": 0}, increment)),
+            ("findAndModify", lambda: orders.find_one_and_update({"_id": 0}, increment)),
+            ("update", lambda: orders.bulk_write([pymongo.UpdateOne({"_id": 0}, increment)])),
+            ("delete", lambda: orders.delete_one({"n": 0})),
+        ]
+        for command, write in writes:
+            shop.lose_replies(command)
+            await write()
+            assert shop.replies_were_lost()
+        assert shop.orders("n") == [[0], [0], [3]]
+        with pytest.raises(ConfigurationError, match="import AsyncMongoClient"):
+            App("shop", client)
+
+
+async def test_motor_keeps_its_sessions_and_serves_odmantic(shop):
+    with closing(importlib.import_module("motor_shop").client) as client:
+        orders = client.get_default_database().orders
+        async with await client.start_session() as session:
+            shop.lose_replies("update")
+            await session.with_transaction(lambda own: orders.insert_one({"n": 1}, session=own))
+            await orders.update_one({}, {"$inc": {"n": 1}}, session=session)
+            assert shop.replies_were_lost()
+        assert shop.orders("n") == [[2]]
+
+        class Parcel(odmantic.Model):
+            weight: int
+
+        engine = odmantic.AIOEngine(client, shop.db.name)
+        shop.lose_replies("update")
+        parcel = await engine.save(Parcel(weight=3))
+        assert shop.replies_were_lost()
+        assert await engine.find(Parcel) == [parcel]
