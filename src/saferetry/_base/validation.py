@@ -32,7 +32,10 @@ def is_positive_number(value: object) -> bool:
 def install_hint(name: str) -> str:
     """Return instructions for installing an extra."""
     # saferetry is not on PyPI, where its name could belong to somebody else's package.
-    return f"run `pip install '.[{name}]'` in a clone of saferetry"
+    return (
+        f"run `pip install '.[{name}]'` in a clone of saferetry. With uv or Poetry, add {name} to "
+        "saferetry's extras in your pyproject.toml, and run `uv sync` or `poetry update saferetry`"
+    )
 
 
 @contextmanager
