@@ -206,11 +206,13 @@ def redrive(
     states: Counter[str] = Counter()
     eligible = ("waiting", "unverified") if include_unverified else ("waiting",)
     listing = _Listing()
+    topics: set[str | None] = set()
     with closing(DigestTable()) as planned:
         for entry in queue.scan(selection):
             states[entry.state] += 1
             if entry.state in eligible:
                 planned.add(entry.record.digest)
+                topics.add(entry.letter.message.topic())
                 if dry_run:
                     listing.add(entry)
         listing.print()
@@ -219,6 +221,7 @@ def redrive(
             output.note("Nothing to redrive.")
             return
         _explain_redrive(registry, may_repeat=include_unverified and states["unverified"] > 0)
+        _warn_of_retry_topics(registry, topics)
         if dry_run:
             return
         confirm(f"Redrive the {count} {' or '.join(eligible)}?", yes=yes)
@@ -433,6 +436,17 @@ def _explain_redrive(registry: Registry, *, may_repeat: bool) -> None:
             "If an unverified message has taken effect, it will write again. "
             + repeated_effects(registry)
         )
+
+
+def _warn_of_retry_topics(registry: Registry, redriven: set[str | None]) -> None:
+    """Warn rather than refuse: a dead-letter topic's handler may only archive or report letters."""
+    consumed = {topic.name for topic in registry.topics}
+    for topic in registry.topics:
+        if topic.name in redriven and topic.dead_letters in consumed:
+            output.note(
+                f"This app consumes {topic.dead_letters}. If it retries the messages of "
+                f"{topic.name} there, a redrive would apply them twice: discard them instead."
+            )
 
 
 def _redrive_with_progress(

@@ -231,6 +231,12 @@ def _skip(topic: TopicReport, report: AppReport, partition: int, offset: int) ->
 def _letter_problems(topic: TopicReport, report: AppReport) -> Iterator[Problem]:
     if topic.waiting_letters:
         remedies = []
+        if any(each.name == topic.dead_letter_topic for each in report.topics):
+            advice = (
+                f"This app consumes {topic.dead_letter_topic}. If it retries the messages there, "
+                "a redrive would apply them twice, so only discard them:"
+            )
+            remedies.append(Remedy(advice, _letters("discard", [topic.name])))
         for source in _sources(topic.letters, report.release):
             remedies += [
                 Remedy("To see why they failed:", _letters("list", [topic.name], source)),
