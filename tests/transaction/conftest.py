@@ -2,7 +2,7 @@
 
 from tests.support.driving import api, short_heartbeats
 from tests.support.handler_process import processes
-from tests.support.service import as_separate_processes, replay_disabled, service
+from tests.support.service import as_separate_processes, replay_disabled, service, whole_batches
 
 __all__ = [
     "api",
@@ -11,4 +11,5 @@ __all__ = [
     "replay_disabled",
     "service",
     "short_heartbeats",
+    "whole_batches",
 ]
