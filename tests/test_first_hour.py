@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from threading import Lock
+from unittest import mock
 
 import mongomock
 import pymongo
@@ -12,10 +13,14 @@ from motor.motor_asyncio import AsyncIOMotorClient
 
 import saferetry
 from saferetry import App, AsyncMongoClient, MongoClient, Settings
-from saferetry.errors import ConfigurationError
+from saferetry.errors import ConfigurationError, ConnectionFailure, ServerSelectionTimeoutError
 from saferetry.kafka import PollBudget
 from saferetry.testing import MockClient
+from tests.support import Mongod, Proxy, eventually
+from tests.support.driving import api, done
 from tests.test_docs import ROOT
+
+__all__ = ["api"]
 
 URI = "mongodb://127.0.0.1:1/shop"
 VARIABLE = "SAFERETRY_SOCKET_TIMEOUT_MS"
@@ -95,3 +100,60 @@ def test_standalone_server_leads_to_the_page_with_the_compose_file(standalone, c
     assert warning.startswith(f"127.0.0.1:{standalone.port} is a standalone server")
     for message in (warning, str(refusal.value)):
         assert "compose.yaml" in (ROOT / re.search(r"docs/\S+\.md", message)[0]).read_text()
+
+
+@pytest.mark.parametrize("timeout_ms", [1_500, 3_000], ids=["at once", "in slices"])
+async def test_example_uri_on_a_standalone_server_leads_to_the_page(
+    api, standalone, timeout_ms, caplog
+):
+    uri = f"mongodb://127.0.0.1:{standalone.port}/?replicaSet=rs0"
+    client = api.client(uri, serverSelectionTimeoutMS=timeout_ms)
+    with pytest.raises(ServerSelectionTimeoutError):
+        await done(client.shop.orders.insert_one({}))
+    assert caplog.text.count("Otherwise the server is a standalone") == 1
+
+
+@pytest.mark.server
+def test_set_that_is_not_initiated_or_not_reachable_by_its_name_is_explained(caplog):
+    def advice_for(uri):
+        caplog.clear()
+        with (
+            MongoClient(uri, serverSelectionTimeoutMS=1_500) as client,
+            pytest.raises(ServerSelectionTimeoutError),
+        ):
+            client.shop.orders.insert_one({})
+        return caplog.text
+
+    with Mongod(initiate=False) as server, server.direct() as admin:
+        assert "run rs.initiate()" in advice_for(server.uri)
+        member = {"_id": 0, "host": f"127.0.0.1:{server.port}"}
+        admin.admin.command("replSetInitiate", {"_id": "rs0", "members": [member]})
+        eventually(lambda: admin.admin.command("hello")["isWritablePrimary"])
+
+        # As seen from a container: the proxy's address works, and the member's own does not.
+        with Proxy(server.port) as network, refusing_connections_to(server.port):
+            uri = f"mongodb://127.0.0.1:{network.port}/"
+            assert "add directConnection=true" in advice_for(uri)
+            with MongoClient(f"{uri}?directConnection=true") as client:
+                client.shop.orders.insert_one({})
+
+        # An outage is no mistake.
+        with MongoClient(server.uri, serverSelectionTimeoutMS=1_500) as client:
+            client.shop.orders.insert_one({})
+            server.kill()
+            caplog.clear()
+            with pytest.raises(ConnectionFailure):
+                client.shop.orders.insert_one({})
+        assert "directConnection" not in caplog.text + advice_for(server.uri)
+
+
+def refusing_connections_to(port):
+    """Return a context in which the synchronous driver cannot connect to a port."""
+    connect = pymongo.pool_shared._create_connection
+
+    def refuse(address, *args, **kwargs):
+        if address[1] == port:
+            raise ConnectionRefusedError
+        return connect(address, *args, **kwargs)
+
+    return mock.patch("pymongo.pool_shared._create_connection", refuse)

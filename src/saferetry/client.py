@@ -26,6 +26,7 @@ from saferetry._driver.explicit_session import ExplicitSession
 from saferetry._driver.hooks import ClientHooks
 from saferetry._driver.log_handlers import isolate_log_handlers
 from saferetry._driver.operation import TRANSACTION_ENDS, WRITE_COMMANDS, Operation
+from saferetry._driver.topology import set_up_mistake
 from saferetry._driver.types import AnyClient
 from saferetry._driver.waits import configured_socket_timeout
 from saferetry._retry.call_deadline import deadline_for
@@ -58,6 +59,7 @@ class _RetryingClientMixin(ClientHooks):
     """The behaviour that both clients add to the driver's."""
 
     _saferetry: ClientState
+    _has_named_mistake = False
 
     if not TYPE_CHECKING:  # type checkers infer the document type from PyMongo's own signature
 
@@ -104,6 +106,13 @@ class _RetryingClientMixin(ClientHooks):
 
     def _observes_writes(self) -> bool:
         return not self._saferetry.settings.disabled
+
+    def _on_selection_timeout(self) -> None:
+        if self._saferetry.has_authenticated or self._has_named_mistake:
+            return
+        if mistake := set_up_mistake(cast("AnyClient", self)):
+            self._has_named_mistake = True
+            _log.warning("%s", mistake)
 
     def _route(self, operation: Operation) -> Any:
         """Run an operation in a handler's transaction, in the retry loop, or as PyMongo would."""

@@ -51,6 +51,10 @@ class ClientHooks:
         """Return whether `_dispatch` gives each retryable write an observer."""
         raise NotImplementedError
 
+    def _on_selection_timeout(self) -> None:
+        """Take note that an operation has waited for a server in vain; it may go on waiting."""
+        raise NotImplementedError
+
     def _init_background(self, *args: Any, **kwargs: Any) -> None:
         super()._init_background(*args, **kwargs)  # type: ignore[misc]  # mixin
         bound_waits(self)
@@ -163,7 +167,11 @@ def select_in_slices(client: Any, session: Any, select: Callable[[], Any]) -> St
     yield client._get_topology  # starts background tasks, which must not inherit a slice
     timeout = min(remaining_timeout() or client.options.server_selection_timeout, time_left())
     if timeout <= 2 * _SLICE:
-        return (yield select)
+        try:
+            return (yield select)
+        except ServerSelectionTimeoutError:
+            client._on_selection_timeout()
+            raise
     started = clock.monotonic()
     while True:
         remaining = max(0.0, started + timeout - clock.monotonic())
@@ -173,6 +181,7 @@ def select_in_slices(client: Any, session: Any, select: Callable[[], Any]) -> St
             with selection_wait(remaining if is_last else _SLICE):
                 return (yield select)
         except ServerSelectionTimeoutError as exc:
+            client._on_selection_timeout()
             if is_last:
                 exc.args = (re.sub(r"Timeout: \S+s,", f"Timeout: {timeout}s,", str(exc)),)
                 raise

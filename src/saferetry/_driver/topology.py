@@ -52,6 +52,35 @@ def is_standalone(client: AnyClient) -> bool:
     return any(server.server_type_name == "Standalone" for server in servers_of(client))
 
 
+def set_up_mistake(client: AnyClient) -> str | None:
+    """Return the likely reason, with its remedy, why a client has never reached a primary.
+
+    It recognizes the mistakes in setting up a single server, which the driver reports as an outage.
+    """
+    description = client.topology_description
+    name = description.replica_set_name
+    match servers_of(client):
+        case [] if name is not None:
+            return (
+                f"The URI has replicaSet={name}, but no server in it belongs to that set. If the "
+                "set has another name, or the server is a mongos, correct the URI. Otherwise the "
+                f"server is a standalone. {STANDALONE_REMEDY}"
+            )
+        case [server] if server.server_type_name == "RSGhost":
+            return (
+                "The server runs with --replSet, but belongs to no set. If it is still starting, "
+                "wait. If it is to be a new set of one member, run rs.initiate() as in saferetry's "
+                "docs/replica-set.md"
+            )
+        case [server] if description.max_election_id and server.error:
+            return (
+                "The replica set's only member calls itself {}:{}, which cannot be reached from "
+                "here. If it runs in a container or behind another port, add directConnection=true "
+                "to the URI"
+            ).format(*server.address)
+    return None
+
+
 def namespace_of(value: Any) -> str | None:
     """Return the name of a database or collection object, "" for a client, otherwise None.
 
