@@ -100,6 +100,8 @@ def main() -> None:
                 timings = run_alternately(
                     pools, partial(run_round, fail, new_batch), options.rounds
                 )
+                for pool in pools.values():
+                    pool.shutdown()
                 print(f"\n{new_batch.__name__} after {failure}")
                 print_ratios(timings, BASELINE)
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import count
 from multiprocessing import get_context
+from typing import TypeVar
 
 import pymongo
 from pymongo.client_session import ClientSession
@@ -28,6 +29,7 @@ from saferetry import App, MongoClient
 CALLS_PER_ROUND = 100
 WARM_UP_ROUNDS = 2
 
+K = TypeVar("K")
 Workload = Callable[[int], object]  # called with a unique order number
 
 
@@ -145,13 +147,16 @@ def measure(uri: str, rounds: int) -> dict[str, list[Timing]]:
         variant: ProcessPoolExecutor(1, get_context("spawn"), initialize_process, (uri, variant))
         for variant in VARIANTS
     }
-    return run_alternately(pools, run_round, rounds)
+    timings = run_alternately(pools, run_round, rounds)
+    for pool in pools.values():
+        pool.shutdown()
+    return timings
 
 
 def run_alternately(
-    pools: dict[str, ProcessPoolExecutor], one_round: Callable[[], Timing], rounds: int
-) -> dict[str, list[Timing]]:
-    """Run each round in each variant's process in turn, end the processes and return the times."""
+    pools: dict[K, ProcessPoolExecutor], one_round: Callable[[], Timing], rounds: int
+) -> dict[K, list[Timing]]:
+    """Run each round in each variant's process in turn, and return the times."""
     timings = {variant: [] for variant in pools}
     for round_number in range(-WARM_UP_ROUNDS, rounds):
         order = pools if round_number % 2 else reversed(pools)
@@ -159,8 +164,6 @@ def run_alternately(
             timing = pools[variant].submit(one_round).result()
             if round_number >= 0:
                 timings[variant].append(timing)
-    for pool in pools.values():
-        pool.shutdown()
     return timings
 
 
