@@ -256,3 +256,22 @@ def test_the_output_is_escaped_and_fits_a_terminal(app):
     assert "\x1b" not in printed
     assert r"\x1b[2J[bold]" in printed
     assert max(map(len, printed.splitlines())) <= 80
+
+
+def test_a_declined_message_is_named_and_can_be_forgotten(app, database, runs):
+    @app.once(key="order")
+    def ship(order, message):
+        runs.append(order)
+        app.client[database.name].payments.find_one(order)
+
+    message = make_message("unpaid")
+    for order in (7, 70, 7, 70):
+        ship(order, message)
+    (answer,) = show("ship", "7")
+    assert (answer["state"], answer["records"]) == ("unknown", [])
+    assert "left the key unused: 1." in answer["notes"][-1]
+
+    assert "Records deleted: 1." in forget("ship", "7", "--yes").stdout
+    for order in (7, 70):
+        ship(order, message)
+    assert runs == [7, 70, 7]

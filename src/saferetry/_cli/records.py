@@ -61,7 +61,7 @@ def forget(
     """Delete the records of these keys, so that their next calls run again."""
     finder, run_steps, registry = _open(reference, uri, handler)
     answers = run_steps(finder.look_up(keys))
-    records = [record for answer in answers for record in answer.records]
+    records = [record for answer in answers for record in (*answer.records, *answer.declined)]
     require(
         records or not finder.keeps_offsets,
         f"{handler} keeps offsets, and has no record of these keys: to process messages again, "

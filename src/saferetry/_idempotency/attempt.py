@@ -31,8 +31,10 @@ from saferetry._idempotency.model import (
     UnitOfWork,
 )
 from saferetry._idempotency.odm import capture, restorable_in
-from saferetry._idempotency.store import RecordStore, needs_record, prepare_result
+from saferetry._idempotency.recording import has_done_work, record_without_work
+from saferetry._idempotency.store import RecordStore, prepare_result
 from saferetry._idempotency.ttl_index import confirm_indexes, note_store
+from saferetry._identity.call import CallIdentity
 from saferetry._retry.retry_log import CallLabel
 from saferetry._transaction.base import Transaction
 from saferetry._transaction.budget import RetryBudget
@@ -52,7 +54,7 @@ class Attempt:
         client: the app's client.
         store: where the work is marked as complete.
         budget: how long statements and the commit may be retried.
-        always_save: mark the work as complete even if `needs_record` sees no need.
+        always_save: mark the work as complete even if the call has done none.
 
     Attributes:
         may_have_committed: whether a commit was sent and not definitely rejected.
@@ -168,12 +170,15 @@ class Attempt:
         result, stored = prepare_result(identity, returned, self._client)
         transaction.staged.close()
         try:
-            if self._always_save or needs_record(identity, transaction, identity.digest, returned):
-                yield from self._store.save(identity, stored, transaction.session)
-            elif not transaction.has_touched_data:
-                return Committed(None)
-            elif (yield from self._has_seen_record()):
+            recorded: CallIdentity | None = identity
+            if not (self._always_save or has_done_work(transaction, identity.digest, returned)):
+                if not transaction.has_touched_data:
+                    return Committed(None)
+                recorded = record_without_work(identity, transaction, identity.digest)
+            if recorded is not identity and (yield from self._has_seen_record()):
                 return Retry(AlreadyCompletedError())
+            if recorded is not None:
+                yield from self._store.save(recorded, stored, transaction.session)
             # Even a transaction that has only read is committed: that makes its reads durable.
             if transaction.staged:
                 yield from transaction.staged.write(transaction.session)

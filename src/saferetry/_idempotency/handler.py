@@ -30,7 +30,7 @@ from saferetry._identity.fingerprint import (
 )
 from saferetry._identity.keys import Key, KeyRule, batch_key
 from saferetry._identity.message_parameters import MessageParameters
-from saferetry._identity.messages import holds_messages, is_consumer, message_of
+from saferetry._identity.messages import holds_messages, is_consumer, message_of, messages_in
 from saferetry._identity.names import HandlerName
 from saferetry._identity.polled_batch import PolledBatch
 from saferetry._values.codec import ValueCodec
@@ -194,16 +194,18 @@ class Handler:
             arguments = self.message_parameters.without_services(arguments)
         mark = self._mark_of_message_at(key, arguments) if is_message else None
         may_be_resent = is_message and mark is None and self._has_own_key
+        fingerprint = self._fingerprint_of(arguments)
         return CallIdentity(
             app=app,
             handler=name,
             key=key,
-            fingerprint=self._fingerprint_of(arguments),
+            fingerprint=fingerprint,
             function=qualified_name,
             databases=self._fingerprint_rule.databases_of(instance),
             is_message=is_message,
             message=mark,
             resend=self._resend_of(arguments) if may_be_resent else None,
+            delivery=_delivery_of(arguments, fingerprint) if may_be_resent else "",
             result_codec=self._result_codec,
             former_key=self.key_rule.former_key_of(arguments, instance),
             is_class_method=isinstance(instance, type),
@@ -300,6 +302,18 @@ class Handler:
             return None
         digest = hashlib.sha256(",".join(positions).encode()).hexdigest()[:16]
         return Resend(digest, self._fingerprint_of(resent))
+
+
+def _delivery_of(arguments: Mapping[str, Any], fingerprint: Fingerprint) -> str:
+    """Return a hash that is equal only if the same messages come again, with the same arguments."""
+    places = [
+        f"{message.position}@{message.content['timestamp']}"  # a recreated topic reuses positions
+        for name in sorted(arguments)
+        if holds_messages(arguments[name])
+        for message in messages_in(arguments[name])
+    ]
+    compared = (fingerprint.normal or fingerprint).digest
+    return hashlib.sha256(compared + ",".join(places).encode()).hexdigest()[:32]
 
 
 def _is_used_up_by_reading(value: object) -> bool:

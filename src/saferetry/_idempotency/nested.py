@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from itertools import count
 from typing import Any, cast
@@ -23,7 +24,13 @@ from saferetry._driver.binding import run_outside_transaction
 from saferetry._driver.types import AnyClient
 from saferetry._idempotency.invocation import Invocation
 from saferetry._idempotency.model import AlreadyCompletedError, Failed
-from saferetry._idempotency.store import RecordStore, needs_record, prepare_result
+from saferetry._idempotency.recording import (
+    as_bookkeeping,
+    has_done_work,
+    has_only_read,
+    record_without_work,
+)
+from saferetry._idempotency.store import RecordStore, prepare_result
 from saferetry._idempotency.ttl_index import note_store
 from saferetry._idempotency.verdict import Verdict, decide
 from saferetry._identity.call import CallIdentity
@@ -96,8 +103,12 @@ def _look_up_or_call(
                 result = yield from _call(invocation, transaction, own_savepoint)
                 has_returned = True
                 value, stored = prepare_result(identity, result, store.client)
-                if needs_record(identity, transaction, savepoint, result):
+                if has_done_work(transaction, savepoint, result):
                     yield from store.save(identity, stored, transaction.session)
+                elif recorded := record_without_work(identity, transaction, savepoint):
+                    is_read = has_only_read(transaction, savepoint)
+                    with as_bookkeeping() if is_read else nullcontext():
+                        yield from store.save(recorded, stored, transaction.session)
                 return value
         except BaseException as exc:
             if has_returned and not isinstance(exc, UnusableValueError):

@@ -1,6 +1,6 @@
 """Idempotency records, one for each completed call, in the collection `saferetry_records`.
 
-_id:       {app, handler, key}
+_id:       {app, handler, key}, and `delivery` if the call has only read and left the key unused
 function:  the handler's qualified name
 arguments: the fingerprint of the arguments
 arguments_v2: what that fingerprint leaves out; release 0.2 ignores it
@@ -33,10 +33,9 @@ from saferetry._driver.topology import STANDALONE_REMEDY, is_standalone
 from saferetry._driver.types import AnyClient, AnyCollection, AnySession, Document, in_session
 from saferetry._idempotency.model import AlreadyCompletedError, CompletionStore
 from saferetry._identity.batch import BatchIdentity
-from saferetry._identity.call import DETAILS_FIELD, CallIdentity
+from saferetry._identity.call import DELIVERY_FIELD, DETAILS_FIELD, CallIdentity
 from saferetry._retry.client_state import state_of
 from saferetry._retry.setup import Setup
-from saferetry._transaction.base import Transaction
 from saferetry._transaction.durability import majority_wait_seconds
 from saferetry._values.codec import Encoded
 from saferetry._values.serialization import MAX_DOCUMENT_BYTES, FinalDocument, codec_of
@@ -49,23 +48,6 @@ CREATED_FIELD = "created"
 _OVERFLOW = 15  # the server's code for a document that is nested too deeply
 
 _TYPED_FIELD = "result_v2"
-
-
-def needs_record(
-    identity: CallIdentity, transaction: Transaction, scope: object, returned: object
-) -> bool:
-    """Return whether a call that ran in this scope and returned this value must not run again.
-
-    An explicit key stays unused if nothing matched and nothing was returned. A message that has
-    touched any data does not: when it is redelivered, it would meet what later messages have
-    written, and might decide otherwise.
-    """
-    return (
-        returned is not None
-        or transaction.write_count(scope) > 0
-        or transaction.staged.count(scope) > 0
-        or (identity.is_message and transaction.has_touched_data)
-    )
 
 
 class StoreObserver(Protocol):
@@ -163,8 +145,10 @@ class RecordStore(CompletionStore):
             collection = collection.with_options(read_concern=ReadConcern(read_concern))
         if isinstance(identity, BatchIdentity):
             return (yield from self._find_messages(identity, collection, session))
-        query = {"_id": identity.record_id}
-        record = yield lambda: collection.find_one(query, session=session)
+        if identity.delivery:
+            record = yield from _find_delivery_or_key(identity, collection, session)
+        else:
+            record = yield lambda: collection.find_one({"_id": identity.record_id}, session=session)
         if record is None:
             return None
         identity.check_same_work(record, self.client)
@@ -245,6 +229,16 @@ class RecordStore(CompletionStore):
             if code_of(exc) != Code.DUPLICATE_KEY:
                 raise
             raise AlreadyCompletedError from None
+
+
+def _find_delivery_or_key(
+    identity: CallIdentity, collection: AnyCollection, session: AnySession | None
+) -> Steps[Document | None]:
+    """Return the record of a declined delivery, even if a later one has used the key since."""
+    ids = [identity.as_declined().record_id, identity.record_id]
+    cursor = collection.find({"_id": {"$in": ids}}, **in_session(session))
+    records: list[Document] = yield cursor.to_list
+    return max(records, key=lambda record: DELIVERY_FIELD in record["_id"], default=None)
 
 
 def prepare_result(identity: CallIdentity, returned: Any, client: AnyClient) -> tuple[Any, Any]:

@@ -21,6 +21,7 @@ COPY_FIELD = "is_copy"  # marks a record that exists only for release 0.2 to fin
 _ARGUMENTS_AFTER_FIELD = "arguments_after"
 _MESSAGE_AFTER_FIELD = "message_after"
 _RESEND_FIELD = "resend"
+DELIVERY_FIELD = "delivery"  # in the `_id` of a record that leaves its key unused
 
 _NEW_TOPIC_REMEDY = (
     "If the topic was recreated or is on another cluster, give the handler a new name=..."
@@ -54,6 +55,8 @@ class CallIdentity:
         is_message: whether an argument is a Kafka message or a list of them, whatever the key.
         message: describes the message whose position is the key, if there is one.
         resend: describes the call's messages if none has the key as its position.
+        delivery: in that case, a hash that tells the call from one with later messages.
+        is_declined: whether the record is only of that delivery, and leaves the key unused.
         result_codec: stores the result; None for a consumer's batch.
         former_key: the key that release 0.2 derives if the key function takes a method's object.
         is_class_method: whether the call is made on a class.
@@ -72,6 +75,8 @@ class CallIdentity:
     is_message: bool = False
     message: MessageMark | None = None
     resend: Resend | None = None
+    delivery: str = ""
+    is_declined: bool = False
     result_codec: ValueCodec | None = None
     former_key: str = ""
     is_class_method: bool = False
@@ -86,7 +91,12 @@ class CallIdentity:
     @property
     def record_id(self) -> dict[str, str]:
         """The `_id` of the idempotency record."""
-        return {"app": self.app, "handler": self.handler, "key": self.key}
+        record_id = {"app": self.app, "handler": self.handler, "key": self.key}
+        return {**record_id, DELIVERY_FIELD: self.delivery} if self.is_declined else record_id
+
+    def as_declined(self) -> CallIdentity:
+        """Return the identity under which the call is recorded if it has only read."""
+        return replace(self, is_declined=True, former_key="")
 
     @property
     def record_fields(self) -> dict[str, object]:

@@ -54,6 +54,13 @@ def holds_messages(value: object) -> bool:
     return message_of(value) is not None
 
 
+def messages_in(value: object) -> list[MessageIdentity]:
+    """Return the messages of a value that `holds_messages`."""
+    value = getattr(value, "raw_message", value)
+    items = value if isinstance(value, list | tuple) and not message_of(value) else [value]
+    return list(filter(None, map(message_of, items)))
+
+
 def is_consumer(value: object) -> bool:
     """Return whether a value is the consumer of one of these libraries."""
     return hasattr(type(value), "subscribe") and hasattr(type(value), "assignment")

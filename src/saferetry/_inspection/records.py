@@ -26,7 +26,7 @@ from saferetry._consumer.offsets.letter_state import RedriveState
 from saferetry._consumer.offsets.store import offsets_collection, progress_of
 from saferetry._driver.types import AnyCollection, Document
 from saferetry._idempotency.store import COLLECTION, CREATED_FIELD
-from saferetry._identity.call import COPY_FIELD
+from saferetry._identity.call import COPY_FIELD, DELIVERY_FIELD
 from saferetry._identity.keys import composite_key
 from saferetry._inspection.typed_keys import keys_in, parts_of, spellings_of
 from saferetry._kafka.origins import parse_origin
@@ -103,12 +103,14 @@ class Answer:
         state: the conclusion.
         records: more than one if subclasses share the key, or release 0.1's `handler` does.
         remarks: sentences on what the conclusion rests on, and what it leaves open.
+        declined: the records of messages whose calls only read, and left the key unused.
     """
 
     key: str
     state: KeyState
     records: Sequence[StoredRecord]
     remarks: Sequence[str]
+    declined: Sequence[StoredRecord] = ()
 
 
 class RecordFinder:
@@ -147,7 +149,7 @@ class RecordFinder:
         keys = keys_in(words, paths)
         if paths is None and len(keys) > 1:  # a key function may return a tuple
             joint = yield from self._answer(names, composite_key(words))
-            if joint.records:
+            if joint.records or joint.declined:
                 return [joint]
         answers = []
         for key in keys:
@@ -202,19 +204,28 @@ class RecordFinder:
     def _answer(self, names: Sequence[str], key: str) -> Steps[Answer]:
         collection = self._collection(self._database, COLLECTION)
         records: list[StoredRecord] = []
+        declined: list[StoredRecord] = []
         for spelling in spellings_of(key):
             ids = [{"app": self._app, "handler": name, "key": spelling} for name in names]
-            if records := (yield from _find(collection, ids)):
+            records = yield from _find(collection, {"_id": {"$in": ids}})
+            ranges = [{"$gt": each, "$lt": {**each, DELIVERY_FIELD: MaxKey()}} for each in ids]
+            declined = yield from _find(collection, {"$or": [{"_id": each} for each in ranges]})
+            if records or declined:
                 break
         markers = yield from self._find_markers(key)
         records += markers or ()
         state, remarks = yield from self._conclude(key, records)
+        if declined:
+            remarks.append(
+                f"Kafka messages whose calls only read, and left the key unused: {len(declined)}. "
+                "A redelivery of those is skipped."
+            )
         if markers == []:
             remarks.append(
                 "The function also has the deprecated @handler. No marker of that has this key, "
                 "but one with another key, group or epoch may keep the call from running."
             )
-        return Answer(key, state, records, remarks)
+        return Answer(key, state, records, remarks, declined)
 
     def _conclude(
         self, key: str, records: Sequence[StoredRecord]
@@ -323,11 +334,11 @@ class RecordFinder:
         database, collection, ids = _deprecated.load("handler").locate_markers(
             inner, self._client, self._app, _marker_keys_for(key)
         )
-        return (yield from _find(self._collection(database, collection), ids))
+        return (yield from _find(self._collection(database, collection), {"_id": {"$in": ids}}))
 
 
-def _find(collection: AnyCollection, ids: Sequence[Document]) -> Steps[list[StoredRecord]]:
-    documents = yield lambda: collection.find({"_id": {"$in": ids}}, sort=[("_id", 1)]).to_list()
+def _find(collection: AnyCollection, query: Document) -> Steps[list[StoredRecord]]:
+    documents = yield lambda: collection.find(query, sort=[("_id", 1)]).to_list()
     return [StoredRecord(collection, document) for document in documents]
 
 

@@ -106,6 +106,10 @@ class Transaction(AmbientTransaction, ABC):
         """Undo the writes that were made within a savepoint, because of this error."""
 
     @abstractmethod
+    def sent_write_count(self, scope: object) -> int:
+        """Return how many writes were sent within this scope, even if they matched nothing."""
+
+    @abstractmethod
     def is_permanent(self, exc: BaseException) -> bool:
         """Return whether the latest command would get this error again."""
 

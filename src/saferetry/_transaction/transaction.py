@@ -291,6 +291,10 @@ class ServerTransaction(Transaction, StatementExecutor):
         """Return how many writes within this scope found something to write."""
         return self._log.write_counts[scope]
 
+    def sent_write_count(self, scope: object) -> int:
+        """Return how many writes were sent within this scope, whatever became of them."""
+        return self._log.sent_write_counts[scope]
+
     def is_permanent(self, exc: BaseException) -> bool:
         """Return whether the latest command would get this error again."""
         return self._sender.is_permanent(exc)

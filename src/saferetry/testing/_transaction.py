@@ -159,6 +159,9 @@ class MemoryTransaction(Transaction):
     def write_count(self, scope: object) -> int:
         return sum(1 for write in self._writes if scope in write.scopes and write.previous)
 
+    def sent_write_count(self, scope: object) -> int:
+        return sum(1 for write in self._writes if scope in write.scopes)
+
     def is_permanent(self, exc: BaseException) -> bool:
         return not classify(exc).may_pass
 

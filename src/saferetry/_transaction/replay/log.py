@@ -75,6 +75,7 @@ class StatementLog:
         can_replay: whether the log is complete.
         write_counts: how many writes had a match or were rejected, for each of `active_scopes`.
         sent_write: whether any write was sent, even one that failed or was rolled back.
+        sent_write_counts: how many were sent in that sense, for each of `active_scopes`.
         written_namespaces: the collections that writes through mongos have targeted.
     """
 
@@ -84,6 +85,7 @@ class StatementLog:
         self.can_replay = True
         self.write_counts: Counter[object] = Counter()
         self.sent_write = False
+        self.sent_write_counts: Counter[object] = Counter()
         self.written_namespaces: set[Namespace] = set()
         self._codec = codec_of(client)
         self._statements: list[Statement] = []
@@ -155,6 +157,8 @@ class StatementLog:
             operation.disable_exhaust()
         else:
             self.sent_write = True
+            for scope in active_scopes.get():
+                self.sent_write_counts[scope] += 1
         try:
             if bulk is None:
                 operation.detach_collation()
