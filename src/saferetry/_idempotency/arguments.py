@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import copy
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
 from bson import SON, ObjectId
@@ -25,6 +27,13 @@ _Container = dict[Any, Any] | list[Any] | deque[Any]
 _RESTORED_IN_PLACE = (dict, OrderedDict, defaultdict, SON, list, deque)
 
 
+@dataclass(frozen=True, slots=True)
+class _MessageCopy:
+    """The saved form of a message that each rerun gets a copy of."""
+
+    message: object
+
+
 class ArgumentSnapshot:
     """The arguments as they were before the first attempt.
 
@@ -43,12 +52,14 @@ class ArgumentSnapshot:
     ) -> None:
         self.odm = DocumentSnapshot()
         for model in models:
-            self.odm.add(model)
+            self.odm.add(model, self.copy)
         if instance is not None:
             self.odm.search(instance)
         # Each container with its original items, by the container's `id`.
         self._containers: dict[int, tuple[_Container, dict[Any, Any]]] = {}
         self._messages: list[MessageSnapshot] = []
+        # The function that replaces a message's key or value, with a copy of the original.
+        self._payloads: list[tuple[Callable[[object], None], object]] = []
         self._given = dict(arguments)
         self._arguments = {}
         for name, value in arguments.items():
@@ -76,6 +87,8 @@ class ArgumentSnapshot:
         self.odm.restore()
         for message in self._messages:
             message.restore()
+        for replace, saved in self._payloads:
+            replace(self._fresh(saved))
         for container, saved in self._containers.values():
             items = {key: self._fresh(item) for key, item in saved.items()}
             if isinstance(container, list):
@@ -97,8 +110,7 @@ class ArgumentSnapshot:
             return tuple(map(self._save, value))
         if type(value) not in _RESTORED_IN_PLACE:
             self.odm.search(value)
-            self._save_payload(value)
-            return self.copy(value)
+            return self.copy(value) if self._save_payloads(value) else self._copy_message(value)
         if id(value) not in self._containers:
             saved: dict[Any, Any] = {}
             self._containers[id(value)] = (value, saved)  # first, because it may contain itself
@@ -106,20 +118,34 @@ class ArgumentSnapshot:
             saved.update({key: self._save(item) for key, item in items})
         return value
 
-    def _save_payload(self, value: object) -> None:
-        """Save what a deserializer has made of a message, which is not copied itself."""
+    def _save_payloads(self, value: object) -> bool:
+        """Save what deserializers have made of a message, which is not copied itself.
+
+        Returns:
+            False if the value is a message whose key or value cannot be put back.
+        """
         message = message_of(value)
         if message is None:
-            return
-        payload = message.content["value"]
+            return True
         raw_message = getattr(value, "raw_message", value)
         self._messages.append(MessageSnapshot(raw_message, message.envelope["headers"]))
-        if is_model(payload):
-            self.odm.add(payload)
-        elif type(payload) in _RESTORED_IN_PLACE:
-            self._save(payload)
+        for field in ("key", "value"):
+            payload = message.content[field]
+            if is_model(payload):
+                self.odm.add(payload, self.copy)
+            elif (saved := self._save(payload)) is not payload:
+                if (replace := _setter_of(raw_message, field)) is None:
+                    return False
+                self._payloads.append((replace, saved))
+        return True
+
+    def _copy_message(self, message: object) -> object:
+        """Return a copy of an immutable message, such as kafka-python's, with mutable parts."""
+        return _MessageCopy(_deep_copy(message, self.odm.documents))
 
     def _fresh(self, saved: Any) -> Any:
+        if isinstance(saved, _MessageCopy):
+            return _deep_copy(saved.message, self.odm.documents)
         forget_decoded_body(saved)
         if type(saved) is tuple:
             return tuple(map(self._fresh, saved))
@@ -129,6 +155,18 @@ class ArgumentSnapshot:
         """Return a copy of a value that still holds the caller's own ODM documents."""
         documents = self.odm.documents
         return value if id(value) in documents else copy_if_possible(value, keep=documents)
+
+
+def _setter_of(message: object, field: str) -> Callable[[object], None] | None:
+    """Return the function that gives a message another key or value, if it has one."""
+    current = getattr(message, field)
+    if callable(current):
+        return getattr(message, f"set_{field}", None)
+    try:
+        setattr(message, field, current)
+    except AttributeError:
+        return None
+    return partial(setattr, message, field)
 
 
 def _has_other_items(container: _Container, saved: dict[Any, Any]) -> bool:
@@ -152,7 +190,11 @@ def copy_if_possible(value: T, keep: Mapping[int, object] | None = None) -> T:
     is_opaque_message = is_message and not hasattr(value, "__deepcopy__")
     if is_opaque_message or is_consumer(value) or namespace_of(value) is not None:
         return value  # these may refer to a consumer or a client
+    return _deep_copy(value, keep or {})
+
+
+def _deep_copy(value: T, keep: Mapping[int, object]) -> T:
     try:
-        return copy.deepcopy(value, dict(keep or {}))
+        return copy.deepcopy(value, dict(keep))
     except Exception:  # noqa: BLE001 - an object such as a service is passed as it is
         return value

@@ -10,14 +10,21 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import inspect
+import operator
 import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
-from functools import lru_cache
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache, partial
 from itertools import islice
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any
+from uuid import UUID
 
+from bson import ObjectId
+
+from saferetry._base.clock import DATE_TYPES
 from saferetry._driver.binding import current_transaction
 from saferetry._idempotency import odm_saves
 from saferetry._values.serialization import SCALAR_TYPES
@@ -30,10 +37,21 @@ _DOCUMENT_CLASSES = (
 )
 _PART_CLASSES = (("mongoengine.base.datastructures", "StrictDict"), ("pydantic.main", "BaseModel"))
 _CONTAINERS = (dict, list, set, tuple, deque)
+_IMMUTABLE: tuple[type, ...] = (
+    *DATE_TYPES,
+    Decimal,
+    Enum,
+    ObjectId,
+    UUID,
+    frozenset,
+    *SCALAR_TYPES,
+)
 
 # The search is bounded, because a method's object may lead to the whole application.
 _SEARCH_DEPTH = 3  # as in `self.cart.orders[0]`
 _SEARCH_WIDTH = 20  # a container is abandoned if this many items lead to no document
+
+_Copy = Callable[[Any], Any]
 
 _in_flight: set[DocumentSnapshot] = set()
 
@@ -51,6 +69,7 @@ class DocumentSnapshot:
         self.documents: dict[int, object] = {}
         self.is_stale = False
         self._states: dict[int, _ObjectState] = {}
+        self._copies: dict[int, Callable[[], object]] = {}  # by the `id` of what they replace
         self._shared: set[int] = set()
         self._owner: object = None
         self._classes = _imported(_DOCUMENT_CLASSES)
@@ -60,9 +79,14 @@ class DocumentSnapshot:
         if self._classes:
             self._search(value, self._classes, _SEARCH_DEPTH)
 
-    def add(self, model: object) -> None:
-        """Save a Pydantic model or a dataclass instance, and treat it like a document."""
-        self._save(model, self._classes)
+    def add(self, model: object, copy: _Copy | None = None) -> None:
+        """Save a Pydantic model or a dataclass instance, and treat it like a document.
+
+        Args:
+            model: what to save.
+            copy: copies the members that cannot be reset in place, such as Protobuf messages.
+        """
+        self._save(model, self._classes, copy)
 
     def acquire(self) -> None:
         """Begin an attempt, and note which documents other transactions are using."""
@@ -88,7 +112,7 @@ class DocumentSnapshot:
         """Reset the documents in place."""
         for address, state in self._states.items():
             if address not in self._shared:
-                state.restore()
+                state.restore(self._renew if self._copies else _keep)
             elif state.has_changed():
                 self.is_stale = True
             else:
@@ -114,20 +138,37 @@ class DocumentSnapshot:
         found = [self._search(member, classes, depth - 1) for member in members]
         return any(found)
 
-    def _save(self, document: object, classes: tuple[type, ...]) -> None:
+    def _save(self, document: object, classes: tuple[type, ...], copy: _Copy | None = None) -> None:
         """Save a document with its containers, and its embedded and referenced documents."""
         self.documents[id(document)] = document
         part_classes = (*_CONTAINERS, *classes, *_imported(_PART_CLASSES))
-        pending = [document]
+        pending = [(document, copy)]
         while pending:
-            part = pending.pop()
+            part, copy = pending.pop()
             kind = type(part)
             if kind in SCALAR_TYPES or id(part) in self._states:
                 continue
             if issubclass(kind, part_classes) or dataclasses.is_dataclass(kind):
                 state = _ObjectState(part)
                 self._states[id(part)] = state
-                pending.extend(state.members())
+                # An ODM's document also holds that library's own objects, which must stay.
+                copy = None if issubclass(kind, classes) else copy
+                pending.extend((member, copy) for member in state.members())
+            elif copy is not None and not issubclass(kind, _IMMUTABLE):
+                self._copies[id(part)] = partial(copy, copy(part))
+
+    def _renew(self, member: Any) -> object:
+        """Return a member as it was, even if that takes a copy."""
+        if isinstance(member, tuple):
+            items = list(map(self._renew, member))
+            is_same = all(map(operator.is_, items, member))
+            return member if is_same else getattr(type(member), "_make", tuple)(items)
+        copy = self._copies.get(id(member))
+        return member if copy is None else copy()
+
+
+def _keep(member: object) -> object:
+    return member
 
 
 def capture(document: object) -> Callable[[], None]:
@@ -187,24 +228,24 @@ class _ObjectState:
         }
         return attributes, self._slots, self._items
 
-    def restore(self) -> None:
-        """Reset the object."""
+    def restore(self, renew: Callable[[object], object] = _keep) -> None:
+        """Reset the object, to what `renew` returns for each of its members."""
         owner = self._owner
-        _reset_dict(_dict_of(owner), self._attributes)
+        _reset_dict(_dict_of(owner), {name: renew(each) for name, each in self._attributes.items()})
         for slot in _slots_of(owner).keys() - self._slots.keys():
             slot.__delete__(owner)
         for slot, value in self._slots.items():
-            slot.__set__(owner, value)
+            slot.__set__(owner, renew(value))
         if isinstance(owner, dict):
-            _reset_dict(owner, self._items)
+            _reset_dict(owner, {key: renew(item) for key, item in self._items.items()})
         elif isinstance(owner, list):
-            list.__setitem__(owner, slice(None), self._items)
+            list.__setitem__(owner, slice(None), map(renew, self._items))
         elif isinstance(owner, set):
             owner.intersection_update(self._items)
             owner.update(self._items)
         elif isinstance(owner, deque):
             owner.clear()
-            owner.extend(self._items)
+            owner.extend(map(renew, self._items))
 
 
 def _is_cached_property(owner: object, name: str) -> bool:

@@ -14,6 +14,7 @@ from bson import Code, ObjectId
 from saferetry._base.blame import UnusableValueError
 from saferetry._driver.topology import namespace_of
 from saferetry._identity.values import INT64_RANGE, normal_number, reduce
+from saferetry._values.protobuf import without_struct
 from saferetry._values.serialization import (
     SCALAR_TYPES,
     STANDARD_CODEC,
@@ -67,6 +68,7 @@ def _canonical(value: Any, depth: int, *, normal: bool) -> object:
     if type(value) in SCALAR_TYPES and (type(value) is not float or value % 1):
         return value
     if type(value) is dict or isinstance(value, Mapping):
+        value = value if type(value) is dict else without_struct(value)
         keys = sorted(value, key=str)
         if isinstance(value.get("_id"), ObjectId):  # PyMongo adds one to a document on insert
             keys = [key for key in keys if key != "_id"]

@@ -23,6 +23,7 @@ from saferetry._driver.topology import namespace_of
 from saferetry._identity.canonical import encode
 from saferetry._identity.values import reduce
 from saferetry._values.models import is_model, is_secret
+from saferetry._values.protobuf import without_struct
 from saferetry._values.serialization import SCALAR_TYPES
 from saferetry.errors import ConfigurationError
 
@@ -55,7 +56,7 @@ class ArgumentDetails:
         if type(value) in SCALAR_TYPES:
             return
         if type(value) is dict or isinstance(value, Mapping):
-            self._add_mapping(path, value)
+            self._add_mapping(path, value if type(value) is dict else without_struct(value))
         elif isinstance(value, list | tuple):
             for index, item in enumerate(value):
                 if type(item) not in SCALAR_TYPES:

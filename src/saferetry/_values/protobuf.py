@@ -64,6 +64,11 @@ def as_data(value: Any) -> object:
     }
 
 
+def without_struct(mapping: Mapping[Any, Any]) -> Any:
+    """Return a `Struct`, which has only some of a mapping's methods, as a dict; others as is."""
+    return as_data(mapping) if is_protobuf(mapping) else mapping
+
+
 def _read_varint(stream: io.BytesIO) -> int:
     number = 0
     for shift in range(0, _MAX_VARINT_BITS, 7):

@@ -1,0 +1,126 @@
+"""A rerun gets a message as it first was, whatever a consumer's own deserializer has made of it."""
+
+from collections import namedtuple
+from contextvars import Context
+from dataclasses import dataclass
+
+import pytest
+from aiokafka import ConsumerRecord
+from google.protobuf.struct_pb2 import Struct
+from google.type.money_pb2 import Money
+
+from saferetry.errors import KeyReusedError
+from saferetry.testing import make_message
+from tests.support.driving import done
+
+Record = namedtuple("Record", "topic partition offset key value timestamp")  # as kafka-python's
+
+
+class Payment:
+    def __init__(self, units):
+        self.units = units
+
+
+@dataclass
+class Envelope:
+    content: object
+
+
+def confluent_message(key, value):
+    message = make_message()
+    message.set_key(key)
+    message.set_value(value)
+    return message
+
+
+MESSAGES = {
+    "confluent-kafka": confluent_message,
+    "aiokafka": lambda key, value: ConsumerRecord("t", 0, 0, 1, 0, key, value, None, 0, 0, ()),
+    "immutable": lambda key, value: Record("t", 0, 0, key, value, 1),
+}
+# Each makes a payload of 1,000 units, and finds the object that has them.
+PAYLOADS = {
+    "plain class": (lambda: Payment(1000), lambda payload: payload),
+    "Protobuf": (lambda: Money(units=1000), lambda payload: payload),
+    "in a tuple": (lambda: (Payment(1000),), lambda payload: payload[0]),
+    "in a dataclass": (lambda: Envelope(Money(units=1000)), lambda payload: payload.content),
+    "deep in a dataclass": (
+        lambda: Envelope({"lines": [(Payment(1000),)]}),
+        lambda payload: payload.content["lines"][0][0],
+    ),
+}
+
+
+def part_of(message, field):
+    part = getattr(message, field)
+    return part() if callable(part) else part
+
+
+@pytest.mark.parametrize("library", MESSAGES)
+@pytest.mark.parametrize(("field", "is_batch"), [("value", False), ("value", True), ("key", False)])
+async def test_a_rerun_does_not_see_what_an_attempt_did_to_a_payload(
+    service, library, field, is_batch
+):
+    for name, (make, find) in PAYLOADS.items():
+        attempts = []
+
+        @service.once(None, name=name, retry_on=TimeoutError)
+        async def charge(given, name=name, find=find, attempts=attempts):
+            payment = find(part_of(given[0] if is_batch else given, field))
+            payment.units -= 30
+            attempts.append(payment.units)
+            await service.insert(name, units=payment.units)
+            if len(attempts) < 3:
+                raise TimeoutError
+
+        message = MESSAGES[library](**{"key": None, "value": None, field: make()})
+        await done(charge([message] if is_batch else message))
+        assert attempts == [970] * 3, name
+    assert service.stored("units") == [970] * len(PAYLOADS)
+
+
+@pytest.mark.usefixtures("replay_disabled")
+async def test_a_write_conflict_does_not_charge_the_fee_twice(service):
+    service.plain_db.c.insert_one({"_id": "account", "units": 0})
+
+    @service.once(None)
+    async def credit(message):
+        message.value().units -= 30
+        await done(service.db.c.find_one("account"))
+        if service.runs == 1:
+            interfere()
+        update = {"$inc": {"units": message.value().units}}
+        await done(service.db.c.update_one({"_id": "account"}, update))
+
+    def interfere():
+        Context().run(service.plain_db.c.update_one, {"_id": "account"}, {"$set": {"seen": True}})
+
+    await done(credit(confluent_message(None, Payment(1000))))
+    assert (service.runs, service.stored("units")) == (2, [970])
+
+
+def struct(*lines):
+    value = Struct()
+    value.update({"customer": {"name": "ada"}, "lines": list(lines)})
+    return value
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [lambda value: value, Envelope, lambda value: confluent_message(None, value)],
+    ids=["argument", "field", "payload"],
+)
+async def test_a_struct_is_compared_and_restored_like_any_mapping(service, wrap):
+    @service.once(retry_on=TimeoutError)
+    async def place(key, given):
+        order = given.value() if hasattr(given, "offset") else getattr(given, "content", given)
+        order["lines"].append("fee")
+        await service.insert(key, lines=list(order["lines"]))
+        if service.runs == 1:
+            raise TimeoutError
+
+    for _ in range(2):
+        await done(place("k", wrap(struct("book"))))
+    assert (service.runs, service.stored("lines")) == (2, [["book", "fee"]])
+    with pytest.raises(KeyReusedError):
+        await done(place("k", wrap(struct("pen"))))
