@@ -8,7 +8,7 @@ import sys
 import traceback
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Any, TypedDict
+from typing import Annotated, Any, TypedDict
 from uuid import UUID, uuid4
 
 import pydantic
@@ -227,3 +227,22 @@ def test_object_id_leaves_a_model_as_strict_as_it_is(annotation, cents, expected
     payment = {"_id": _id, "cents": cents, "at": NOW.isoformat(), "refunds": [_id]}
     letters = feed(app, "events", json.dumps([payment]))
     assert (received, len(letters)) == (expected, 1 - len(expected))
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_object_id_reaches_a_validator_that_discards_anything_else(strict):
+    only_ids = pydantic.BeforeValidator(lambda given: given if type(given) is ObjectId else None)
+
+    class Refund(pydantic.BaseModel, arbitrary_types_allowed=True, strict=strict):
+        payment: Annotated[ObjectId, only_ids]
+
+    app = App("shop", MockClient(), database="shop")
+    received = []
+
+    @app.topic("events", dead_letters="dead")
+    def handle(refund: Refund):
+        received.append(refund.payment)
+
+    payment = ObjectId()
+    letters = feed(app, "events", {"payment": {"$oid": str(payment)}}, {"payment": 7})
+    assert (received, len(letters)) == ([payment], 1)

@@ -9,6 +9,7 @@ from typing import Any, get_args
 
 from saferetry._values import protobuf
 from saferetry._values.adapter import UnusableTypeError
+from saferetry._values.fit import fits
 from saferetry._values.payloads import JsonReader
 from saferetry.errors import ConfigurationError
 
@@ -28,7 +29,7 @@ class DeclaredModel:
         self._is_needed = any(map(_is_model_class, parts)) and not any(map(_admits_data, parts))
 
     def convert(self, value: object) -> object:
-        """Return the model for plain data, and any other value as it is.
+        """Return the model for plain data, and a value that already fits as it is.
 
         Raises:
             ValidationError: The data does not fit the model.
@@ -36,9 +37,10 @@ class DeclaredModel:
         """
         if not self._is_needed:
             return value
-        if protobuf.is_protobuf(value):
-            value = protobuf.as_data(value)
-        return self._reader.validate(value) if _has_dict(value) else value
+        is_protobuf = protobuf.is_protobuf(value)
+        if not (is_protobuf or _has_dict(value)) or fits(value, self._declared):
+            return value
+        return self._reader.validate(protobuf.as_data(value) if is_protobuf else value)
 
     @cached_property
     def _reader(self) -> JsonReader:

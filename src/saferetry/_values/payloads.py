@@ -75,9 +75,18 @@ class JsonReader:
             verdict = None if _blames_only_object_ids(errors, data) else exc
         # This comes first, because its error does not blame the valid ObjectIds.
         value = self._adapter.validate_python(data, strict=False)
-        if verdict is not None:
+        if verdict is not None and self._is_due_to_strictness(verdict.errors(), payload):
             raise verdict
         return value
+
+    def _is_due_to_strictness(self, errors: Sequence[ErrorDetails], payload: bytes) -> bool:
+        """Return whether a lenient reading of the JSON would not have all of these errors."""
+        try:
+            self._adapter.validate_json(payload, strict=False)
+        except self._validation_error as exc:
+            remaining = {error["loc"] for error in exc.errors()}
+            return any(error["loc"] not in remaining for error in errors)
+        return True
 
     def validate(self, data: object) -> object:
         """Return the value of what another decoder has read, or raise a `ValidationError`."""

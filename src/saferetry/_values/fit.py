@@ -1,0 +1,78 @@
+"""Decides whether a value is already what an annotation declares, without converting anything."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from functools import lru_cache
+from typing import Annotated, Any, Literal, NotRequired, Required, get_args, get_origin
+
+from saferetry._base.signatures import field_annotations
+from saferetry._values.hints import members_of
+
+
+def fits(value: object, annotation: Any) -> bool:
+    """Return whether a type checker would accept a value for an annotation.
+
+    An instance of a model is not looked into. An annotation that cannot be checked at run time,
+    such as a protocol or a type variable, accepts every value.
+    """
+    members = members_of(annotation)
+    if len(members) > 1:
+        return any(fits(value, member) for member in members)
+    origin = get_origin(annotation) or annotation
+    arguments = get_args(annotation)
+    if origin in (Annotated, Required, NotRequired):
+        return fits(value, arguments[0])
+    if origin is Literal:
+        return value in arguments
+    if not isinstance(origin, type):
+        return fits(value, _meaning_of(origin))
+    if hasattr(origin, "__required_keys__"):  # a `TypedDict`, also that of typing_extensions
+        return isinstance(value, dict) and _fits_fields(value, origin)
+    return _is_instance(value, origin) and _fits_items(value, arguments)
+
+
+def _meaning_of(form: object) -> Any:
+    """Return the type behind a `NewType` or an alias, and `object` for any other special form."""
+    if form is None:
+        return type(None)
+    try:
+        return getattr(form, "__supertype__", None) or getattr(form, "__value__", object)
+    except NameError:  # a `type` statement is evaluated only now
+        return object
+
+
+def _is_instance(value: object, cls: type) -> bool:
+    try:
+        return isinstance(value, int | float if cls is float else cls)
+    except TypeError:  # `Any`, or a protocol
+        return True
+
+
+def _fits_items(value: object, arguments: tuple[Any, ...]) -> bool:
+    if not arguments or not isinstance(value, Collection):
+        return True
+    if isinstance(value, Mapping):
+        keys, values = arguments[0], arguments[-1]
+        return all(fits(key, keys) and fits(item, values) for key, item in value.items())
+    if len(arguments) == 1 or arguments[-1] is Ellipsis:
+        return all(fits(item, arguments[0]) for item in value)
+    return len(value) == len(arguments) and all(map(fits, value, arguments))
+
+
+def _fits_fields(value: dict[str, object], typed_dict: Any) -> bool:
+    """Check the declared keys. A dict with further ones is still a value of the type."""
+    fields = _fields_of(typed_dict)
+    # With postponed annotations, `__required_keys__` also has those that are `NotRequired`.
+    missing = typed_dict.__required_keys__ - value.keys()
+    if any(get_origin(fields.get(name)) is not NotRequired for name in missing):
+        return False
+    return all(fits(value[name], fields[name]) for name in fields.keys() & value.keys())
+
+
+@lru_cache(maxsize=256)
+def _fields_of(typed_dict: type) -> dict[str, Any]:
+    try:
+        return field_annotations(typed_dict)
+    except Exception:  # noqa: BLE001 - they may name what only a type checker imports
+        return {}
