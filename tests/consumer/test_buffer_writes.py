@@ -437,6 +437,23 @@ def test_the_limit_recovers_once_full_buffers_are_sent_promptly(monkeypatch):
     assert sizes == [50, 50, 100, 200]
 
 
+@pytest.mark.parametrize(
+    ("seconds_for", "expected"),
+    [
+        pytest.param(lambda _: 0.6, {1_000}, id="slow at any size"),
+        pytest.param(lambda writes: 0.1 * writes, {10, 20}, id="slow writes"),
+    ],
+)
+def test_the_limit_stays_low_only_if_that_shortens_a_flush(monkeypatch, seconds_for, expected):
+    monkeypatch.setattr(buffering, "_SLOW_FLUSH", 0.5)
+    limit = buffering.FlushLimit()
+    sizes = []
+    for _ in range(30):
+        limit.on_flush(limit.writes, seconds_for(limit.writes))
+        sizes.append(limit.writes)
+    assert set(sizes[-10:]) == expected
+
+
 @sync_only
 async def test_a_replay_keeps_the_id_of_an_upserted_document(service):
     seen = []

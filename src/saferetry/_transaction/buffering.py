@@ -41,6 +41,7 @@ _MAX_TOTAL_WRITES = 100_000
 
 _SLOW_FLUSH = 0.5  # seconds
 _MIN_WRITES = 10
+_SIMILAR_TIME = 1.5  # up to this multiple of the quickest flush, the size has hardly mattered
 
 
 class BufferingAbandonedError(InvalidOperation):
@@ -68,15 +69,19 @@ class FlushLimit:
 
     A batch ends when it has taken too long, but only between two messages. One bulk write of many
     slow updates would keep its locks for as long as it takes, and could outlast every timeout.
+    But holding fewer gains nothing if the smallest bulk write is just as slow.
     """
 
     def __init__(self) -> None:
         self.writes = _MAX_WRITES
+        self._quickest = 0.0  # the seconds of any flush since the latest of the smallest size
 
     def on_flush(self, writes: int, seconds: float) -> None:
         """Adapt to how long it took to send this many writes, or to fail to."""
-        if seconds > _SLOW_FLUSH:
-            affordable = int(writes * _SLOW_FLUSH / seconds / 2)
+        self._quickest = seconds if writes <= _MIN_WRITES else min(self._quickest, seconds)
+        slow = max(_SLOW_FLUSH, _SIMILAR_TIME * self._quickest)
+        if seconds > slow:
+            affordable = int(writes * slow / seconds / 2)
             self.writes = min(self.writes, max(_MIN_WRITES, affordable))
         elif writes >= self.writes:
             self.writes = min(2 * self.writes, _MAX_WRITES)
