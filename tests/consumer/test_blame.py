@@ -8,7 +8,6 @@ from datetime import UTC, datetime
 
 import pytest
 from pymongo import CursorType
-from pymongo.errors import OperationFailure
 
 from saferetry.errors import (
     ConfigurationError,
@@ -195,17 +194,15 @@ UNSUPPORTED = {
     "tailable": lambda db: db.capped.find(cursor_type=CursorType.TAILABLE).to_list(),
     "time series": lambda db: db.series.insert_one({"at": datetime.now(UTC)}),
     "system": lambda db: db["system.js"].insert_one({}),
+    "invalid system": lambda db: db["system.login"].insert_one({}),
 }
 
 
-async def test_what_no_transaction_supports_is_the_programs_mistake(service):
+async def test_a_collection_that_no_transaction_supports_fails_only_its_message(service):
     failures, on_failure = failures_of(service)
     service.plain_db.create_collection("capped", capped=True, size=4096).insert_one({})
-    operations = dict(UNSUPPORTED)
-    if service.plain_db.client.server_info()["versionArray"] >= [5]:
-        service.plain_db.create_collection("series", timeseries={"timeField": "at"})
-    else:
-        del operations["time series"]
+    service.plain_db.create_collection("series", timeseries={"timeField": "at"})
+    operations = {**UNSUPPORTED, "good": lambda db: db.c.insert_one({})}
 
     @service.once(on_failure=on_failure)
     async def once(key):
@@ -215,15 +212,21 @@ async def test_what_no_transaction_supports_is_the_programs_mistake(service):
         await done(operations[message.value().decode()](service.db))
 
     subscribe(service, handle)
-    for name in list(operations):
-        with pytest.raises(OperationFailure):
-            await done(once(name))
-        with pytest.raises(OperationFailure, check=is_not_blamed):
-            await feed_async(service.app, "orders", name)
-        operations[name] = lambda db, name=name: db.c.insert_one({"_id": name})
+    letters = await feed_async(service.app, "orders", *operations)
+    for name in operations:
         await done(once(name))
-    assert failures == []
-    assert service.stored() == sorted(operations, key=repr)
+    assert [letter.message.value().decode() for letter in letters] == list(UNSUPPORTED)
+    assert [failure.key for failure in failures] == list(UNSUPPORTED)
+    assert len(service.stored()) == 2
+
+
+async def test_a_release_that_can_only_write_to_such_a_collection_is_stopped(service):
+    async def handle(message):
+        await done(service.db["system.login"].insert_one({}))
+
+    subscribe(service, handle, max_consecutive_failures=3)
+    with pytest.raises(SafeRetryError, match="have failed in a row"):
+        await feed_async(service.app, "orders", *range(3))
 
 
 class Opaque:

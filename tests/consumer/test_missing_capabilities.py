@@ -11,14 +11,14 @@ from tests.support import eventually, fail_command
 @pytest.mark.parametrize(
     ("code", "text", "verdict"),
     [
-        (2, "Transaction is not active", Verdict.RAISE),
-        (2, "Transaction isn't active", Verdict.RAISE),
+        (2, "Transaction is not active", Verdict.BLOCK),
+        (2, "Transaction isn't active", Verdict.BLOCK),
         (2, "$in needs an array", Verdict.FAIL),
-        (59, "no such command", Verdict.RAISE),
-        (115, "Command is not supported", Verdict.RAISE),
-        (238, "not implemented", Verdict.RAISE),
-        (303, "Feature not supported: 'causal consistency'", Verdict.RAISE),
-        (323, "the command distinct is not in API Version 1", Verdict.RAISE),
+        (59, "no such command", Verdict.BLOCK),
+        (115, "Command is not supported", Verdict.BLOCK),
+        (238, "not implemented", Verdict.BLOCK),
+        (303, "Feature not supported: 'causal consistency'", Verdict.BLOCK),
+        (323, "the command distinct is not in API Version 1", Verdict.BLOCK),
     ],
 )
 def test_the_verdict_on_an_error_of_a_compatible_server(code, text, verdict):

@@ -10,6 +10,7 @@ import ssl
 import sys
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from typing import Literal, NotRequired, TypedDict
 
 import pydantic
 import pytest
@@ -36,7 +37,7 @@ from saferetry import App, AsyncMongoClient, Message
 from saferetry._base.error_details import reason_of
 from saferetry._consumer.admin.redrive import LetterFilter
 from saferetry.errors import ConfigurationError, SafeRetryError
-from saferetry.testing import AsyncMockClient, MockClient, drain, feed, make_message
+from saferetry.testing import AsyncMockClient, MockClient, drain, feed, feed_async, make_message
 from tests.consumer.registry import (
     DISCONNECT,
     HANG,
@@ -55,6 +56,7 @@ AVRO = json.dumps({"type": "record", "name": "Pair", "fields": FIELDS})
 JSON_SCHEMA = json.dumps({"title": "Pair", "type": "object", "required": ["key", "value"]})
 BOOK = {"key": "sku", "value": "book"}
 EMPTY = {"key": "sku", "value": ""}
+WRONG_PATH = (404, '{"error_code": 404, "message": "HTTP 404 Not Found"}')
 KINDS = ["avro", "json", "protobuf"]
 
 
@@ -137,6 +139,40 @@ def test_models_within_a_list_or_a_map_are_built_too():
     pair = Pair(**BOOK)
     assert received(list[Pair], json.loads, [BOOK], []) == [[pair], []]
     assert received(dict[str, Pair], json.loads, {"a": BOOK}) == [{"a": pair}]
+
+
+class Priced:
+    """A class that Pydantic cannot build."""
+
+
+@dataclass
+class Line:
+    price: Priced
+
+
+class Ping(TypedDict):
+    kind: Literal["ping"]
+    at: NotRequired[list[float]]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (dict[str, Line], {"a": Line(Priced())}),
+        (list[dict[str, Line | None]], [{"a": Line(Priced()), "b": None}]),
+        (dict[str, tuple[Pair, int]], {"a": (Pair(**BOOK), 1)}),
+        (Pair | Ping, {"kind": "ping", "sender": "north"}),
+        (Message[Pair | Ping], {"kind": "ping", "at": [1, 2.5], "sender": "north"}),
+    ],
+)
+def test_a_value_that_fits_the_annotation_is_passed_on_as_it_is(annotation, value):
+    (argument,) = received(annotation, lambda _: value, b"{}")
+    assert (argument.value() if isinstance(argument, Message) else argument) == value
+
+
+@pytest.mark.parametrize("other", [{}, {"kind": "pair"}, {"kind": "ping", "at": ["noon"]}])
+def test_a_dict_that_is_not_the_unions_typed_dict_becomes_its_model(other):
+    assert received(Pair | Ping, json.loads, {**BOOK, **other}) == [Pair(**BOOK)]
 
 
 def test_a_decoder_that_builds_its_dataclass_needs_no_pydantic(monkeypatch):
@@ -293,20 +329,58 @@ def test_an_outage_neither_uses_up_attempts_nor_reaches_on_failure(registry):
 
 
 @pytest.mark.parametrize(
-    ("fault", "conf", "reason"),
+    ("fault", "reason"),
     [
-        (UNAUTHORIZED, None, "HTTP 401 (error code 40101): it rejects its client's credentials"),
-        ((409, '{"error_code": 409}'), None, "HTTP 409: the serializer's schema is incompatible"),
-        (None, {"auto.register.schemas": False}, "that the schema is registered"),
-        (None, {"auto.register.schemas": False, "use.schema.id": 9}, "the schema is registered"),
+        (UNAUTHORIZED, "HTTP 401 (error code 40101): it rejects its client's credentials"),
+        (WRONG_PATH, "HTTP 404: check the path in its client's url"),
     ],
 )
-def test_a_refused_serializer_stops_the_consumer_and_is_named(registry, fault, conf, reason):
-    app = publishing_app(serializer_for("avro", registry.connect(), conf))
+def test_a_refused_client_stops_the_consumer_and_is_named(registry, fault, reason):
+    payload = serializer_for("avro", registry.connect())(BOOK)
+    app = publishing_app(serializer_for("avro", registry.connect()))
     registry.fault = fault
-    with pytest.raises(SchemaRegistryError, match="is not at fault") as refusal:
-        feed(app, "orders", BOOK)
-    assert reason in reason_of(refusal.value)
+    for consume in (
+        lambda: feed(app, "orders", BOOK),
+        lambda: received(Pair, AvroDeserializer(registry.connect()), payload),
+    ):
+        with pytest.raises(SchemaRegistryError, match="is not at fault") as refusal:
+            consume()
+        assert reason in reason_of(refusal.value)
+
+
+@pytest.mark.parametrize(
+    ("fault", "conf", "reason"),
+    [
+        ((404, '{"error_code": 40401}'), {"auto.register.schemas": False}, "is registered under"),
+        ((404, '{"error_code": 40403}'), {"auto.register.schemas": False}, "is registered under"),
+        ((403, '{"error_code": 40301}'), None, "lacks a permission"),
+        ((409, '{"error_code": 409}'), None, "HTTP 409: the serializer's schema is incompatible"),
+    ],
+)
+def test_a_refused_subject_fails_only_the_message_that_names_it(registry, fault, conf, reason):
+    serializer_for("avro", registry.connect())(BOOK)
+    serialize = serializer_for("avro", registry.connect(), conf)
+    app = publishing_app(
+        lambda order: serialize(BOOK, SerializationContext(order["reply_to"], MessageField.VALUE))
+    )
+    registry.fault, registry.faulty_path = fault, "/subjects/unknown"
+    (letter,) = feed(app, "orders", {"reply_to": "unknown"}, {"reply_to": "invoices"})
+    assert reason in reason_of(letter.exception)
+    assert len(drain(app)) == 1
+
+
+async def test_a_schema_id_for_which_the_registry_has_no_path_fails_its_message(registry):
+    payload = b"\0\xff\xff\xff\xff\0"
+    registry.fault = WRONG_PATH
+    assert received(Pair, AvroDeserializer(registry.connect()), payload) == [SchemaRegistryError]
+
+    app = App("shop", AsyncMockClient(), database="shop")
+    async with registry.connect(AsyncSchemaRegistryClient) as client:
+
+        @app.topic("orders", value=await AsyncAvroDeserializer(client), dead_letters="dead")
+        async def handle(pair: Pair): ...
+
+        assert len(await feed_async(app, "orders", payload)) == 1
 
 
 def test_a_rejected_client_secret_stops_the_consumer_but_a_token_outage_does_not(registry):

@@ -22,8 +22,8 @@ REQUEST_CODES = {
     197, 201, 207, 224, 232, 238, 241, 257, 263, 271, 291, 292, 323, 324, 357, 378, 388, 510, 511,
     10003, 10334, 11000, 13113, 13297, 40413, 40414, 40415,
 }  # fmt: skip
-# The server, or its transactions, do not support the operation, whatever the data.
-UNSUPPORTED_CODES = {59, 115, 238, 263, 323, 324}
+# The server does not support the operation.
+UNSUPPORTED_CODES = {59, 115, 238, 323, 324}
 NAMED_CODES = REQUEST_CODES | {
     *range(1, 463), 509, 8000, 9001, 10058, 10107, 11600, 11601, 11602, 12586, 12587, 13388, 13435,
     13436, 14031, 28769, 31082, 46841, 50768, 50915, 56846, 57986, 91331, 640570, 640571, 4938500,

@@ -2,8 +2,8 @@
 
 An error of saferetry's is the program's unless its class says otherwise. The data decides the
 content of a value, such as its size, depth and characters. The program decides which classes it
-passes, whether it declares them, which kinds of operation it runs in a transaction, and on which
-kind of server.
+passes, whether it declares them, and which kinds of operation it runs in a transaction. What a
+server rejects proves nothing about the program, because the data may have chosen the collection.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from saferetry._base.error_codes import is_unsupported_by_server, is_unsupported_in_transaction
 from saferetry._base.steps import Steps, current_task
 from saferetry._base.tracebacks import chain_of
 from saferetry.errors import ConfigurationError, KeyReusedError, SafeRetryError
@@ -33,12 +32,7 @@ def is_programs_fault(exc: BaseException, *, unrelated: BaseException | None = N
         exc: the handler's exception.
         unrelated: what the handler's caller was handling, which Python chains to `exc` too.
     """
-    return any(
-        _is_own_refusal(error)
-        or is_unsupported_in_transaction(error)
-        or is_unsupported_by_server(error)
-        for error in chain_of(exc, unrelated=unrelated)
-    )
+    return any(map(_is_own_refusal, chain_of(exc, unrelated=unrelated)))
 
 
 def _is_own_refusal(exc: BaseException) -> bool:

@@ -21,6 +21,7 @@ from pymongo.errors import (
     ClientBulkWriteException,
     ConnectionFailure,
     EncryptionError,
+    OperationFailure,
     ProtocolError,
     PyMongoError,
     WriteConcernError,
@@ -82,7 +83,6 @@ class Code(IntEnum):
 
     # These have no name in that file.
     ATLAS_ERROR = 8000
-    SYSTEM_COLLECTION_IN_TRANSACTION = 50791
     TRANSACTION_ALREADY_STARTED = 50911
 
 
@@ -294,7 +294,6 @@ _TOKEN_FETCHER = re.compile(r"pymongo\.a?synchronous\.auth_(oidc|aws)")
 _CERTIFICATE_PROBLEM = re.compile(
     r"certificate verify failed(: [A-Za-z -]+)?|alert (unknown ca|\w+ certificate|certificate \w+)"
 )
-_IN_A_TRANSACTION = re.compile(r" in a (multi-document )?transaction\b")
 
 # Errors that the same operation would not get outside a transaction, with the remedy for each.
 _TOO_LARGE = "this is too large for one transaction: do less in one call."
@@ -402,11 +401,6 @@ def infrastructure_cause(
     return None
 
 
-def is_unsupported_in_transaction(exc: BaseException | None) -> bool:
-    """Return whether the server has rejected a kind of operation for being in a transaction."""
-    return any(error.is_unsupported_in_transaction for error in _server_errors(exc))
-
-
 def is_unsupported_by_server(exc: BaseException | None) -> bool:
     """Return whether the server has rejected an operation because it lacks a capability."""
     return any(error.is_unsupported_by_server for error in _server_errors(exc))
@@ -415,12 +409,17 @@ def is_unsupported_by_server(exc: BaseException | None) -> bool:
 def is_token_failure(exc: BaseException | None) -> bool:
     """Return whether the driver could not fetch what it logs in with.
 
-    It passes on whatever the application's callback raises, so only the traceback tells.
+    It passes on whatever the application's callback raises, so only the traceback tells. What the
+    driver raises by itself, for a missing package or a callback's wrong result, will not pass. The
+    exception is the `OperationFailure` in which it wraps a failure of AWS's services.
     """
     if not isinstance(exc, Exception) or code_of(exc) is not None:
         return False
     frames = traceback.walk_tb(exc.__traceback__)
-    return any(_TOKEN_FETCHER.match(str(frame.f_globals.get("__name__"))) for frame, _ in frames)
+    modules = [str(frame.f_globals.get("__name__")) for frame, _ in frames]
+    if not any(map(_TOKEN_FETCHER.match, modules)):
+        return False
+    return isinstance(exc, OperationFailure) or not _TOKEN_FETCHER.match(modules[-1])
 
 
 def has_label(exc: BaseException | None, label: str) -> bool:
@@ -470,16 +469,6 @@ class _ServerError:
     labels: Sequence[str]
     is_write_concern_error: bool
     message: str
-
-    @property
-    def is_unsupported_in_transaction(self) -> bool:
-        # A delete from a capped collection and a tailable cursor get codes that have other uses.
-        if self.code in (Code.ILLEGAL_OPERATION, Code.INVALID_OPTIONS):
-            return _IN_A_TRANSACTION.search(self.message) is not None
-        return self.code in (
-            Code.OPERATION_NOT_SUPPORTED_IN_TRANSACTION,
-            Code.SYSTEM_COLLECTION_IN_TRANSACTION,
-        )
 
     @property
     def is_unsupported_by_server(self) -> bool:

@@ -14,6 +14,8 @@ from collections.abc import Iterator
 from types import TracebackType
 from typing import Any, NamedTuple
 
+from pymongo.errors import ConfigurationError as DriverConfigurationError
+
 from saferetry._base.tracebacks import chain_of, format_frames, shorten
 from saferetry._base.validation import BOOLEANS
 
@@ -55,6 +57,8 @@ def reason_of(exc: BaseException | None) -> str | None:
     if details_are_on():
         parts.append(_text_of(exc))
         parts.extend(f"caused by {type(each).__name__}: {_text_of(each)}" for each in errors[1:])
+    elif isinstance(exc, DriverConfigurationError) and isinstance(exc.__cause__, ImportError):
+        parts.append(str(exc))  # the driver's fixed text, which names the package to install
     return _printable("; ".join(part for part in parts if part)) or None
 
 

@@ -46,9 +46,14 @@ def rejection_in(exc: BaseException) -> str | None:
     return None
 
 
+def is_atlas_refusal(exc: BaseException) -> bool:
+    """Return whether Atlas has refused something other than a login, such as a write."""
+    return code_of(exc) == Code.ATLAS_ERROR and not is_rejected_login(exc)
+
+
 def refusal_in(exc: BaseException) -> str | None:
     """Like `rejection_in`, but include whatever else Atlas refuses. For work that must be done."""
-    if code_of(exc) == Code.ATLAS_ERROR and not is_rejected_login(exc):
+    if is_atlas_refusal(exc):
         return (
             f"Atlas has refused an operation ({error_name(exc)}): check the cluster's storage "
             "quota and the user's privileges"

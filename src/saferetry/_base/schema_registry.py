@@ -16,17 +16,19 @@ from saferetry._base.tracebacks import chain_of
 
 PACKAGE = "confluent_kafka.schema_registry"
 
-# The registry's codes for an unknown schema, and for an ID that is too large to be routed.
-_SCHEMA_NOT_FOUND = (40403, 404)
+# The registry's own "not found" errors have codes from 40401 on. Any other is about the path.
+_NOT_FOUND_CODES = range(40401, 40500)
+_SCHEMA_NOT_FOUND = 40403
+# A payload can name a larger ID, for which the registry has no path either.
+_MAX_SCHEMA_ID = 2**31 - 1
 # These ask for a schema that the program has named, and not for the one that a message names.
 _LOOKUPS_OF_OWN_SCHEMA = frozenset({"lookup_schema", "_get_reader_schema"})
 _TRANSIENT_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
 _REJECTED_CLIENT = ("invalid_client", "unauthorized_client")  # RFC 6749, section 5.2
 
 _REMEDIES: dict[int, str] = {
-    HTTPStatus.UNAUTHORIZED: "it rejects its client's credentials",
     HTTPStatus.FORBIDDEN: "its client's user lacks a permission",
-    HTTPStatus.NOT_FOUND: "check its client's url, and that the schema is registered",
+    HTTPStatus.NOT_FOUND: "check that the schema is registered under its subject",
     HTTPStatus.CONFLICT: "the serializer's schema is incompatible with the subject's",
     HTTPStatus.UNPROCESSABLE_ENTITY: "it refuses the serializer's schema",
 }
@@ -37,12 +39,16 @@ class Trouble(Enum):
 
     Attributes:
         OUTAGE: it has given no usable answer, and may do so later.
-        REFUSAL: it refuses the program, whichever message is being processed.
+        REJECTED_LOGIN: it refuses the program, whichever message is being processed.
+        WRONG_URL: the request has not reached its API.
+        REFUSED_SUBJECT: it refuses a request for one subject, which a message may have chosen.
         UNKNOWN_SCHEMA: it does not know the schema that a payload names.
     """
 
     OUTAGE = auto()
-    REFUSAL = auto()
+    REJECTED_LOGIN = auto()
+    WRONG_URL = auto()
+    REFUSED_SUBJECT = auto()
     UNKNOWN_SCHEMA = auto()
 
 
@@ -72,7 +78,8 @@ def registry_fault(
         is_from_serializer = any(map(_is_client, frames)) and not _is_client(frames[0])
         if is_from_serializer or any(map(is_request, frames)):
             fault = fault_of_reply(error) or _fault_without_reply(error, unrelated)
-            return fault if is_from_serializer or _concerns_any_request(fault, error) else None
+            concerns_any_request = fault.trouble in (Trouble.OUTAGE, Trouble.REJECTED_LOGIN)
+            return fault if is_from_serializer or concerns_any_request else None
     return None
 
 
@@ -87,11 +94,23 @@ def fault_of_reply(error: BaseException) -> RegistryFault | None:
         answer += f" (error code {code})"
     if status >= HTTPStatus.INTERNAL_SERVER_ERROR or status in _TRANSIENT_STATUSES:
         return RegistryFault(Trouble.OUTAGE, answer)
-    functions = {frame.f_code.co_name for frame, _ in traceback.walk_tb(error.__traceback__)}
-    if code in _SCHEMA_NOT_FOUND and not functions & _LOOKUPS_OF_OWN_SCHEMA:
+    if status == HTTPStatus.UNAUTHORIZED:
+        description = f"{answer}: it rejects its client's credentials"
+        return RegistryFault(Trouble.REJECTED_LOGIN, description)
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    is_own_schema = any(frame.f_code.co_name in _LOOKUPS_OF_OWN_SCHEMA for frame in frames)
+    is_unknown = code == _SCHEMA_NOT_FOUND or any(map(_asks_for_impossible_id, frames))
+    if is_unknown and not is_own_schema:
         return RegistryFault(Trouble.UNKNOWN_SCHEMA, f"{answer}: the payload's schema is unknown")
+    if status == HTTPStatus.NOT_FOUND and code not in _NOT_FOUND_CODES:
+        return RegistryFault(Trouble.WRONG_URL, f"{answer}: check the path in its client's url")
     remedy = _REMEDIES.get(status)
-    return RegistryFault(Trouble.REFUSAL, f"{answer}: {remedy}" if remedy else answer)
+    return RegistryFault(Trouble.REFUSED_SUBJECT, f"{answer}: {remedy}" if remedy else answer)
+
+
+def _asks_for_impossible_id(frame: FrameType) -> bool:
+    schema_id = frame.f_locals.get("schema_id") if _is_client(frame) else None
+    return isinstance(schema_id, int) and schema_id > _MAX_SCHEMA_ID
 
 
 def is_request(frame: FrameType) -> bool:
@@ -103,17 +122,11 @@ def _fault_without_reply(error: BaseException, unrelated: BaseException | None) 
     for cause in chain_of(error, unrelated=unrelated):
         if getattr(cause, "error", None) in _REJECTED_CLIENT:
             description = "the token service rejects the schema registry client's credentials"
-            return RegistryFault(Trouble.REFUSAL, description)
+            return RegistryFault(Trouble.REJECTED_LOGIN, description)
     if "CERTIFICATE_VERIFY_FAILED" in str(error):  # httpx keeps only the text of OpenSSL's error
         description = "the schema registry's certificate is not trusted: check ssl.ca.location"
         return RegistryFault(Trouble.OUTAGE, description)
     return RegistryFault(Trouble.OUTAGE, "the schema registry gave no usable answer")
-
-
-def _concerns_any_request(fault: RegistryFault, error: BaseException) -> bool:
-    status = getattr(error, "http_status_code", None)
-    is_about_login = status in (None, HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
-    return fault.trouble is Trouble.OUTAGE or is_about_login
 
 
 def _is_client(frame: FrameType) -> bool:

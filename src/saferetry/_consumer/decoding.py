@@ -32,7 +32,9 @@ if TYPE_CHECKING:
 
 _OUTCOMES: dict[Trouble, Callable[[Exception], Retry | Unavailable | Failed]] = {
     Trouble.OUTAGE: Retry,
-    Trouble.REFUSAL: Unavailable,
+    Trouble.REJECTED_LOGIN: Unavailable,
+    Trouble.WRONG_URL: Unavailable,
+    Trouble.REFUSED_SUBJECT: Unavailable,  # the topic's own, and not one that a handler has chosen
     Trouble.UNKNOWN_SCHEMA: Failed,
 }
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from enum import Enum, auto
 
 from saferetry._base.blame import is_programs_fault
-from saferetry._base.error_codes import classify, infrastructure_cause
+from saferetry._base.error_codes import classify, infrastructure_cause, is_unsupported_by_server
 from saferetry._base.schema_registry import Trouble, registry_fault
+from saferetry._base.tracebacks import chain_of
 from saferetry._idempotency.model import Failed, Retry, Unavailable
 
 
@@ -18,14 +19,25 @@ class Verdict(Enum):
         FAIL: the handler or its input is at fault. The error goes to `on_failure` or a dead letter,
             and is raised if there is neither.
         POSTPONE: the cause is elsewhere, and may pass. A partition pauses; a call raises the error.
-        RAISE: the cause is elsewhere and will not pass, as with a refusal of saferetry's that any
-            input would meet. Or the program is being interrupted.
+        BLOCK: the cause is elsewhere and needs an operator, but other input may not meet it, as
+            with a missing privilege. A partition waits; a call raises the error.
+        RAISE: the program itself is wrong, as after a refusal of saferetry's that any input would
+            meet. Or it is being interrupted.
     """
 
     RETRY = auto()
     FAIL = auto()
     POSTPONE = auto()
+    BLOCK = auto()
     RAISE = auto()
+
+
+# What a registry says about one subject or schema is the fault of the message that led to it.
+_REGISTRY_VERDICTS = {
+    Trouble.OUTAGE: Verdict.POSTPONE,
+    Trouble.WRONG_URL: Verdict.BLOCK,
+    Trouble.REJECTED_LOGIN: Verdict.RAISE,
+}
 
 
 def decide(
@@ -48,13 +60,14 @@ def decide(
         return Verdict.RETRY
     if isinstance(outcome, Retry):
         return Verdict.POSTPONE
-    cause = infrastructure_cause(error, unrelated=callers_error)
-    if cause is None:
-        if is_programs_fault(error, unrelated=callers_error):
-            return Verdict.RAISE
-        fault = registry_fault(error, unrelated=callers_error)
-        if fault is not None and fault.trouble is not Trouble.UNKNOWN_SCHEMA:
-            return Verdict.POSTPONE if fault.trouble is Trouble.OUTAGE else Verdict.RAISE
-        is_at_fault = isinstance(outcome, Failed) and isinstance(error, Exception)
-        return Verdict.FAIL if is_at_fault else Verdict.RAISE
-    return Verdict.POSTPONE if classify(cause, has_authenticated=True).may_pass else Verdict.RAISE
+    if (cause := infrastructure_cause(error, unrelated=callers_error)) is not None:
+        may_pass = classify(cause, has_authenticated=True).may_pass
+        return Verdict.POSTPONE if may_pass else Verdict.BLOCK
+    if not isinstance(error, Exception) or is_programs_fault(error, unrelated=callers_error):
+        return Verdict.RAISE
+    if any(map(is_unsupported_by_server, chain_of(error, unrelated=callers_error))):
+        return Verdict.BLOCK
+    fault = registry_fault(error, unrelated=callers_error)
+    if fault is not None and fault.trouble in _REGISTRY_VERDICTS:
+        return _REGISTRY_VERDICTS[fault.trouble]
+    return Verdict.FAIL if isinstance(outcome, Failed) else Verdict.BLOCK

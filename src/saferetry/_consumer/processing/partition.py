@@ -14,7 +14,7 @@ from saferetry import events
 from saferetry._base import backoff, clock
 from saferetry._base.error_codes import classify, error_name, infrastructure_cause
 from saferetry._base.error_details import exc_info_of, with_reason
-from saferetry._base.logins import Rejections, add_failure
+from saferetry._base.logins import Rejections, add_failure, is_atlas_refusal
 from saferetry._base.unlogged import unlogged
 from saferetry._consumer.offsets.store import OffsetMovedError, OffsetStore
 from saferetry._consumer.processing.batch import MessageBatch
@@ -89,6 +89,7 @@ class Partition:
         run_steps: Runs MongoDB operations.
         dead_letters: Takes the failed messages, if any topic has `dead_letters`.
         is_worker_needed: Returns whether another partition is waiting for a worker.
+        are_all_blocked: Returns whether every partition of the worker `is_blocked`.
         poll_interval: The seconds after which a handler counts as hanging.
 
     Attributes:
@@ -100,7 +101,9 @@ class Partition:
             while it is set.
         high_watermark: The end of the log, as last reported by the broker; None until then.
         is_retrying: Whether the latest call of `process` has ended in a pause.
-        rejections: Those of MongoDB that its latest attempts have met.
+        is_blocked: Whether it has ended in a pause that only an operator can end, as far as one of
+            the app's own servers is the cause.
+        rejections: Those that the app's own client has met in the latest calls.
         list_length: How many messages a `batch=True` handler is being called with; otherwise 0.
     """
 
@@ -113,6 +116,7 @@ class Partition:
         dead_letters: DeadLetterSink | None,
         *,
         is_worker_needed: Callable[[], bool] = lambda: False,
+        are_all_blocked: Callable[[], bool] = lambda: True,
         poll_interval: float = math.inf,
     ) -> None:
         self.topic = topic
@@ -122,10 +126,13 @@ class Partition:
         self.rewind_to: int | None = None
         self.high_watermark: int | None = None
         self.is_retrying = False
+        self.is_blocked = False
         self.list_length = 0
         self.rejections: Rejections | None = None
 
         self._run_steps = run_steps
+        self._are_all_blocked = are_all_blocked
+        self._poll_interval = poll_interval
         self._executor = BatchExecutor(store.app, topic, client, run_steps, is_worker_needed)
         self._failures = FailurePolicy(self._executor, store, dead_letters)
         self._is_revoked = False
@@ -134,6 +141,8 @@ class Partition:
         # Shrinks after a failed batch, and grows again with each success.
         self._batch_size = topic.max_batch_size
         self._list_limit = BatchLimit(poll_interval, topic.max_batch_size)
+        self._length_for_retry = 0  # replaces both limits for one list
+        self._is_in_trial = False
         self._has_succeeded = False
 
         self._in_flight_since: float | None = None
@@ -169,6 +178,12 @@ class Partition:
         """That time, without failed attempts and the retries of statements. Thread-safe."""
         return min(self.seconds_in_flight or 0.0, self._executor.seconds_working)
 
+    @property
+    def time_limit(self) -> float:
+        """The `seconds_working` after which the batch in flight counts as hanging. Thread-safe."""
+        # The handler is not to blame for a list that is longer than it has been seen to manage.
+        return self._poll_interval * (2 if self._is_in_trial else 1)
+
     def status(self) -> PartitionStatus:
         """Return a snapshot for `App.partitions`. Thread-safe."""
         offset, end = self.store.next_offset, self.high_watermark
@@ -196,7 +211,8 @@ class Partition:
     def process(self) -> None:
         """Process the next batch or, if there is none, check whether the stored offset has moved.
 
-        A transient error pauses the partition. Any exception that is raised stops the consumer.
+        An error that is not the message's fault pauses the partition. Any exception that is raised
+        stops the consumer.
         """
         # Set first, so that whoever revokes the partition either prevents the batch or sees it.
         self._in_flight_since = clock.monotonic()
@@ -207,15 +223,16 @@ class Partition:
             try:
                 self._process_buffer()
                 if not self.is_retrying:
-                    self.rejections = None
+                    self.rejections, self.is_blocked = None, False
             except OffsetMovedError:
                 self._follow_stored_offset()
             except PostponedError as postponed:
-                self._pause_or_stop(postponed.outcome.error, decide(postponed.outcome))
+                self._pause_or_stop(postponed.outcome, decide(postponed.outcome))
         except PyMongoError as exc:
             # One of saferetry's own operations raised it, or a message has stopped the consumer.
             if not classify(exc, has_authenticated=True).may_pass:
                 raise
+            self.rejections = add_failure(self.rejections, exc)
             self._pause_after(exc)
         finally:
             self._in_flight_since = None
@@ -271,9 +288,14 @@ class Partition:
 
     def _process_batch(self) -> None:
         """Run the next batch. A message is blamed for an error only if it was alone in it."""
+        length_for_retry, self._length_for_retry = self._length_for_retry, 0
         if self.topic.takes_list:
-            messages = self.buffer.peek(min(self._batch_size, self._list_limit.messages))
+            usual_length = min(self._batch_size, self._list_limit.messages)
+            messages = self.buffer.peek(length_for_retry or usual_length)
             self.list_length = len(messages)
+            self._is_in_trial = len(messages) > 1 and bool(
+                length_for_retry or self._list_limit.is_trial
+            )
         else:
             messages = self.buffer.peek(self._batch_size)
         batch = self._executor.handler_batch(messages)
@@ -282,7 +304,8 @@ class Partition:
         self.list_length = 0
         if isinstance(outcome, Committed):
             self._on_committed(batch, stored_offset=outcome.result)
-            self._batch_size = min(2 * self._batch_size, self.topic.max_batch_size)
+            size = 2 * max(self._batch_size, len(messages))
+            self._batch_size = min(size, self.topic.max_batch_size)
             self._list_limit.on_processed(len(messages), self._executor.seconds_working)
             self._end_streak()
         elif self._is_revoked:
@@ -291,14 +314,17 @@ class Partition:
         elif len(messages) > 1 and not classify(outcome.error).is_overload:
             # Isolate the failing message: halve a list, or stop before the call that raised.
             size = len(messages) // 2 if self.topic.takes_list else batch.current_index
-            self._batch_size = max(1, size)
+            self._batch_size = 1 if length_for_retry else max(1, size)
+            self._list_limit.on_failed()
             self._pause_if_slow(outcome)
         elif (verdict := self._failures.judge(batch, outcome)) is Verdict.FAIL:
             exc = cast("Exception", outcome.error)
             self._failures.fail(messages[0], exc)
             self._position = max(self._position, self.store.next_offset or 0)
         else:
-            self._pause_or_stop(outcome.error, verdict)
+            if verdict is Verdict.RETRY and isinstance(outcome, Failed):
+                self._length_for_retry = self._list_limit.length_for_retry()
+            self._pause_or_stop(outcome, verdict)
 
     def _on_committed(self, batch: MessageBatch, stored_offset: int | None) -> None:
         """Move past a successful batch; `stored_offset` is None if it did not store an offset."""
@@ -319,28 +345,36 @@ class Partition:
         verdict = decide(outcome, self.topic.handler.retry_on)
         is_slow = (self.seconds_in_flight or 0.0) > PATIENCE
         if is_slow and verdict in (Verdict.RETRY, Verdict.POSTPONE):
-            self._pause_or_stop(outcome.error, verdict)
+            self._pause_or_stop(outcome, verdict)
 
-    def _pause_or_stop(self, error: BaseException, verdict: Verdict) -> None:
-        """Leave a message unprocessed: pause if the error may pass by itself, or else raise it."""
-        if verdict is Verdict.RETRY:
-            self._pause_after(error)
-        elif verdict is Verdict.POSTPONE:
-            # Retried without limit: an hour's outage must not fill the dead-letter topic.
-            self._pause_after(infrastructure_cause(error) or error)
-        else:
+    def _pause_or_stop(self, outcome: Retry | Unavailable | Failed, verdict: Verdict) -> None:
+        """Leave a message unprocessed, and raise its error only if the whole worker is affected.
+
+        A pause is repeated without limit: an hour's outage must not fill the dead-letter topic.
+        """
+        error = outcome.error
+        cause = None if verdict is Verdict.RETRY else infrastructure_cause(error)
+        # An error of the app's own client would have ended the transaction, and not the handler.
+        is_foreign = isinstance(outcome, Failed) and self.topic.uses_transaction and bool(cause)
+        is_refused = cause is not None and is_atlas_refusal(cause)
+        self.is_blocked = (verdict is Verdict.BLOCK or is_refused) and not is_foreign
+        is_general = self.is_blocked and self._are_all_blocked()
+        if verdict is Verdict.RAISE or (verdict is Verdict.BLOCK and is_general):
             error.add_note(
                 f"saferetry: the message at {self.store} offset {self._position} is not at fault. "
                 "Fix the cause and restart the consumer, which will retry it."
             )
             raise error
+        # The offset was read after the attempt, so the app's own login works.
+        self.rejections = add_failure(self.rejections, cause or error) if is_general else None
+        self._pause_after(cause or error)
 
     def _pause_after(self, exc: BaseException) -> None:
         """Suspend processing, leaving the worker free for other partitions."""
         self.is_retrying = True
-        self.rejections = add_failure(self.rejections, exc)
         # MongoDB's errors have had their backoff in the worker, and asking for a letter is free.
-        is_short = classify(exc).is_infrastructure or isinstance(exc, DeadLetterPendingError)
+        is_transient = classify(exc, has_authenticated=True).may_pass
+        is_short = is_transient or isinstance(exc, DeadLetterPendingError)
         self._pause.start(grows=not is_short)
         if self._pause.take_warning():
             reason = error_name(exc)
