@@ -1,14 +1,20 @@
 """Work that is stored under a name which the release no longer has is reported and can be ended."""
 
 import json
+import time
 
 import pytest
 from bson import Timestamp
 
 from saferetry import App
+from saferetry._base.steps import run
+from saferetry._health.model import Release
+from saferetry._health.problems import problems_in
+from saferetry._health.stored import StoredState
 from tests.cli.inspected import REFERENCE, expose
 from tests.cli.runner import run_cli
 from tests.cli.test_status import add_handler, database, paste, produce, status
+from tests.support import eventually
 
 __all__ = ["database", "expose"]
 
@@ -63,6 +69,30 @@ def test_the_letters_of_a_topic_without_a_handler_can_be_discarded_but_not_redri
     assert "has no handler" in str(run_cli("dead-letters", "redrive", *options).exception)
     paste(status(shop)["problems"]["unknown_letters"])
     assert status(shop)["problems"] == {}
+
+
+def test_a_neighbours_letters_and_calls_are_no_problem_while_it_runs(
+    shop, former, database, expose, monkeypatch
+):
+    leave_call(former, "mail")
+    database.saferetry_outbox.update_one({}, {"$rename": {"due": "parked"}})
+    app = expose(App("neighbour", former.client, database=database.name))
+    add_handler(shop, app, dead_letters=shop.dead)
+    app.after_commit(name="mail")(lambda: None)
+
+    def blamed():
+        report = StoredState(app.client, database.name).of_app(app.name, release)
+        return sum(problem.kind == "other_app" for problem in problems_in(run(report)))
+
+    release = Release({shop.name: shop.dead}, {"mail"})
+    assert blamed() == 2
+    with shop.running(former):
+        eventually(lambda: not blamed())
+        assert "other_app" not in status(shop)["problems"]
+        with monkeypatch.context() as patch:  # as if it had crashed an hour ago
+            patch.setattr("saferetry._base.clock.since_epoch", lambda: time.time() + 3_600)
+            assert blamed() == 2
+    assert blamed() == 2
 
 
 def test_what_a_neighbour_is_dealing_with_is_no_problem(shop, former, database, expose):

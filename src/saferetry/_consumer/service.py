@@ -11,9 +11,10 @@ from typing import TypeVar
 
 from pymongo.errors import PyMongoError
 
-from saferetry._base import backoff
+from saferetry._base import backoff, clock
 from saferetry._base.error_codes import error_name
 from saferetry._base.logins import Rejections
+from saferetry._consumer.offsets.presence import keep_presence
 from saferetry._consumer.offsets.store import OffsetMovedError, offsets_collection
 from saferetry._consumer.offsets.streak import FailureStreak
 from saferetry._consumer.polling.consumer import GroupConsumer, is_retryable
@@ -36,6 +37,8 @@ from saferetry._runtime.supervisor import (
 from saferetry.errors import ConfigurationError, SafeRetryError
 
 T = TypeVar("T")
+
+_PRESENCE_TIMEOUT = 2.0  # seconds for which the shutdown waits to show that it has stopped
 
 _log = logging.getLogger("saferetry")
 
@@ -76,6 +79,7 @@ class ConsumerService:
         self._consumer: GroupConsumer | None = None
         self._cleanup = ExitStack()
         self._pollers: list[threading.Thread] = []
+        self._presence: list[threading.Thread] = []
         self._in_flight: set[Partition] = set()  # including those that have been revoked
         self._finished: set[Partition] = set()
         self._may_leave = threading.Event()
@@ -109,7 +113,10 @@ class ConsumerService:
         if self._consumer is None:  # it is waiting for a server, and will not join any more
             join_all(self._pollers, briefly(until))
             return []
-        return [] if join_all(self._pollers, until) else ["the departure from the consumer group"]
+        has_left = join_all(self._pollers, until)
+        if self._client.topology_description.has_writable_server():
+            join_all(self._presence, min(until, clock.monotonic() + _PRESENCE_TIMEOUT))
+        return [] if has_left else ["the departure from the consumer group"]
 
     def partitions(self) -> list[PartitionStatus]:
         """Return the status of each assigned partition, for `App.partitions`. Thread-safe."""
@@ -142,6 +149,7 @@ class ConsumerService:
             self._wait_for("MongoDB", self._prepare_storage)
             self._consumer = consumer
             if not self._stopping.is_set():
+                self._presence.append(self._supervisor.start_thread("presence", self._be_present))
                 consumer.subscribe()
                 for number in range(self._worker_count):
                     self._supervisor.start_thread(str(number), partial(self._work, consumer))
@@ -217,6 +225,10 @@ class ConsumerService:
             consumer.partitions, self._collection, self._run_steps, self._stopping, interval
         )
 
+    def _be_present(self) -> None:
+        topic = min(each.name for each in self._topics)
+        keep_presence(self._collection, self._config.app, topic, self._run_steps, self._stopping)
+
     # The shutdown
 
     def _unfinished(self) -> set[Partition]:
@@ -226,7 +238,7 @@ class ConsumerService:
 
     def _is_overdue(self, partition: Partition) -> bool:
         """Return whether a batch has exceeded `max.poll.interval.ms`, and so counts as hanging."""
-        return partition.seconds_working > self._config.max_poll_interval
+        return partition.seconds_working > partition.time_limit
 
     def _store_final_offsets(self) -> None:
         """Take each partition from the workers as it becomes idle, and store its position."""

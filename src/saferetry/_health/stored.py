@@ -14,6 +14,7 @@ from saferetry._base.error_codes import Code
 from saferetry._base.steps import Steps
 from saferetry._consumer.offsets.choice import AmbiguousOffsetError, choose_offset
 from saferetry._consumer.offsets.in_flight import in_flight_at
+from saferetry._consumer.offsets.presence import is_running
 from saferetry._consumer.offsets.refusal import stored_refusal
 from saferetry._consumer.offsets.store import Document, offsets_collection, progress_of
 from saferetry._consumer.offsets.streak import read_streaks
@@ -44,6 +45,8 @@ class StoredState:
     ) -> Steps[AppReport]:
         """Report on an app, and on what others have left that could be its own.
 
+        An app whose consumers are running has left nothing: it is a neighbour with its own alerts.
+
         Args:
             app: the app's name.
             release: what its code can process.
@@ -51,6 +54,11 @@ class StoredState:
         """
         letters = yield from self._read_letters()
         outboxes = yield from self._read_outboxes()
+        for other in sorted({*outboxes, *(each.app for each in letters)} - {app}):
+            steps = is_running(self._offsets, other)
+            if (yield from self._allowed(own_collections.PROGRESS.name, steps, False)):
+                letters = [each for each in letters if each.app != other]
+                outboxes.pop(other, None)
         return (yield from self._report(app, release, topic_ids or {}, letters, outboxes))
 
     def of_all_apps(self) -> Steps[list[AppReport]]:
