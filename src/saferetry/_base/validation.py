@@ -33,8 +33,8 @@ def install_hint(name: str) -> str:
     """Return instructions for installing an extra."""
     # saferetry is not on PyPI, where its name could belong to somebody else's package.
     return (
-        f"run `pip install '.[{name}]'` in a clone of saferetry. With uv or Poetry, add {name} to "
-        "saferetry's extras in your pyproject.toml, and run `uv sync` or `poetry update saferetry`"
+        f"run `pip install '.[{name}]'` in a clone of saferetry. With uv or Poetry, repeat your "
+        f"`uv add` or `poetry add` with {name} among the extras, as in '/path/to/clone[{name}]'"
     )
 
 
