@@ -5,6 +5,7 @@ import threading
 import time
 from collections import Counter
 from dataclasses import dataclass
+from datetime import timedelta
 from decimal import Decimal
 from typing import Annotated, TypedDict
 
@@ -749,3 +750,36 @@ def test_decoded_model_is_restored_for_a_rerun_although_it_was_replaced():
 
     write(record(0, value=Numbers(root=[1, 2])))
     assert seen == [2, 2]
+
+
+async def test_undecoded_message_is_restored_for_a_rerun(service):
+    seen = []
+
+    @service.once(None, retry_on=HandlerError)
+    async def write(batch):
+        (each,) = batch
+        seen.append((each.topic(), each.key(), each.value(), list(each.headers())))
+        each.headers().clear()
+        each.set_topic("other")
+        each.set_key(None)
+        each.set_value({})
+        if len(seen) == 1:
+            raise HandlerError
+
+    consumed = confluent_kafka.Message("orders", 0, 0, b"key", b"value", [("name", b"1")])
+    await done(write([consumed]))
+    assert seen == 2 * [("orders", b"key", b"value", [("name", b"1")])]
+
+
+async def test_records_of_a_batch_expire_by_the_servers_clock_in_any_time_zone(
+    service, monkeypatch, request
+):
+    request.addfinalizer(time.tzset)
+    with monkeypatch.context() as patch:
+        patch.setenv("TZ", "EAST-9")
+        time.tzset()
+        now = service.plain_db.command("ping")["operationTime"].as_datetime().replace(tzinfo=None)
+        await done(batch_form(service)(messages(0)))
+    stored = service.records.find_one()
+    assert timedelta(0) <= stored["created"] - now < timedelta(minutes=10)
+    assert stored["expires"] - stored["created"] == timedelta(days=14)

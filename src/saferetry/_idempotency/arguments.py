@@ -109,6 +109,9 @@ class ArgumentSnapshot:
         if type(value) is tuple:
             return tuple(map(self._save, value))
         if type(value) not in _RESTORED_IN_PLACE:
+            if snapshot := MessageSnapshot.of_undecoded(value):
+                self._messages.append(snapshot)
+                return value
             self.odm.search(value)
             return self.copy(value) if self._save_payloads(value) else self._copy_message(value)
         if id(value) not in self._containers:
@@ -128,9 +131,9 @@ class ArgumentSnapshot:
         if message is None:
             return True
         raw_message = getattr(value, "raw_message", value)
-        self._messages.append(MessageSnapshot(raw_message, message.envelope["headers"]))
+        self._messages.append(MessageSnapshot(raw_message, message.headers))
         for field in ("key", "value"):
-            payload = message.content[field]
+            payload = getattr(message, field)
             if is_model(payload):
                 self.odm.add(payload, self.copy)
             elif (saved := self._save(payload)) is not payload:

@@ -220,6 +220,8 @@ class RecordStore(CompletionStore):
     def _save_messages(
         self, identity: BatchIdentity, dates: dict[str, dt.datetime], session: AnySession
     ) -> Steps[None]:
+        # BSON takes a date without a zone for UTC, and encodes it much faster.
+        dates = {name: date.replace(tzinfo=None) for name, date in dates.items()}
         records = [FinalDocument(record, **dates) for record in identity.new_records()]
         if not records:
             return

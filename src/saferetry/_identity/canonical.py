@@ -13,6 +13,7 @@ from bson import Code, ObjectId
 
 from saferetry._base.blame import UnusableValueError
 from saferetry._driver.topology import namespace_of
+from saferetry._identity.messages import MessageIdentity
 from saferetry._identity.values import INT64_RANGE, normal_number, reduce
 from saferetry._values.protobuf import without_struct
 from saferetry._values.serialization import (
@@ -27,6 +28,7 @@ from saferetry.errors import ConfigurationError
 MAX_DEPTH = 200  # MongoDB accepts no deeper document
 
 _ANY_SET = Code("set")  # its members are in the details
+_OWN_FORM = SCALAR_TYPES - {float}  # canonical as they are, unless BSON refuses them
 
 
 def encode(name: str, value: object, *, normal: bool) -> bytes:
@@ -49,6 +51,35 @@ def encode(name: str, value: object, *, normal: bool) -> bytes:
             "with that of a repeated call. Pass plain values, dataclasses or Pydantic models, or "
             "list the parameters that must be equal with same=(...)"
         ) from None  # the original message contains the value
+
+
+def encode_message(message: MessageIdentity) -> bytes:
+    """Return `encode` of the normal form of a message's fields, and raise as that does."""
+    fields = {  # in their canonical order
+        "headers": message.headers,
+        "key": message.key,
+        "timestamp": message.timestamp,
+        "topic": message.topic,
+        "value": message.value,
+    }
+    if _is_canonical(message):
+        try:
+            return bson.encode({"message": fields})
+        except UNENCODABLE:
+            pass  # such as a number beyond 64 bits, which has another form
+    return encode("message", fields, normal=True)
+
+
+def _is_canonical(message: MessageIdentity) -> bool:
+    """Return whether a message needs no conversion, as when no deserializer has touched it."""
+    for header in message.headers:
+        if type(header) is not tuple or not _OWN_FORM.issuperset(map(type, header)):
+            return False
+    return (
+        type(message.key) in _OWN_FORM
+        and type(message.value) in _OWN_FORM
+        and type(message.timestamp) in _OWN_FORM
+    )
 
 
 def too_deep(name: str) -> UnusableValueError:

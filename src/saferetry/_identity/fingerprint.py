@@ -11,7 +11,7 @@ from typing import Any
 
 from saferetry._base.validation import require
 from saferetry._driver.topology import namespace_of
-from saferetry._identity.canonical import encode, too_deep
+from saferetry._identity.canonical import encode, encode_message, too_deep
 from saferetry._identity.details import ArgumentDetails, Path
 from saferetry._identity.keys import Key, batch_key, paths_of, require_parameter
 from saferetry._identity.messages import MessageIdentity, message_of
@@ -46,7 +46,7 @@ class Fingerprint:
         return document
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class MessageMark:
     """Tells the message at a position from one that a recreated topic has there.
 
@@ -60,8 +60,12 @@ class MessageMark:
 
     def as_fields(self) -> dict[str, object]:
         """Return the fields of the message's record."""
-        fields = {MESSAGE_FIELD: self.digest, TIMESTAMP_FIELD: self.timestamp}
-        return {name: value for name, value in fields.items() if value is not None}
+        fields: dict[str, object] = {}
+        if self.digest is not None:
+            fields[MESSAGE_FIELD] = self.digest
+        if self.timestamp is not None:
+            fields[TIMESTAMP_FIELD] = self.timestamp
+        return fields
 
 
 def incomparable() -> Fingerprint:
@@ -119,7 +123,7 @@ class FingerprintRule:
         Unlike the fingerprint, the result does not depend on the parameter's name, so the single
         and the batch form of a handler agree on it.
         """
-        timestamp = message.content["timestamp"]
+        timestamp = message.timestamp
         return MessageMark(
             message_digest(message) if self.compares(name) else None,
             timestamp if type(timestamp) is int else None,
@@ -208,10 +212,10 @@ def _add_key_message(details: ArgumentDetails, name: str, value: object) -> None
 
 def message_digest(message: MessageIdentity) -> bytes:
     """Return the hash of a message, without what a deserializer has made incomparable."""
-    fields = message.content | message.envelope
     try:
-        encoded = encode("message", fields, normal=True)
+        encoded = encode_message(message)
     except ConfigurationError:
+        fields = message.content | message.envelope
         # In a list, each field is as deep as it is in the message.
         comparable = {name: value for name, value in fields.items() if is_comparable([value])}
         encoded = encode("message", comparable, normal=True)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,6 +14,14 @@ from saferetry._values.serialization import SCALAR_TYPES
 
 _PLAIN_TYPES = SCALAR_TYPES | {dict, list, tuple}
 MESSAGE_FIELDS = ("topic", "partition", "offset", "key", "value", "timestamp")
+_members_of = attrgetter(*MESSAGE_FIELDS)
+# By module and name, because these libraries are not dependencies.
+_LIBRARY_CLASSES = {
+    ("confluent_kafka.cimpl", "Message"),
+    ("cimpl", "Message"),
+    ("aiokafka.structs", "ConsumerRecord"),
+    ("kafka.consumer.fetcher", "ConsumerRecord"),
+}
 # The prefixes of headers that name one sending of a message: those of the W3C's trace context,
 # of Zipkin, Jaeger, Datadog, Sentry and X-Ray, of FastStream, and of the outbox.
 _SENDING_HEADERS = (
@@ -20,25 +30,41 @@ _SENDING_HEADERS = (
 )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class MessageIdentity:
     """A Kafka message, independent of the client library.
 
     Attributes:
         position: "topic/partition/offset", which serves as the idempotency key.
-        content: the fields in version 1 of the fingerprint.
-        envelope: the topic and the headers, which version 2 adds.
+        topic: the topic's name.
+        key: the key, as bytes or as a deserializer has left it.
+        value: the value, likewise.
+        timestamp: the timestamp, without its type.
+        headers: the headers, as pairs.
     """
 
     position: str
-    content: dict[str, object]
-    envelope: dict[str, Any]
+    topic: str
+    key: object
+    value: object
+    timestamp: object
+    headers: tuple[Any, ...]
+
+    @property
+    def content(self) -> dict[str, object]:
+        """The fields in version 1 of the fingerprint."""
+        return {"key": self.key, "value": self.value, "timestamp": self.timestamp}
+
+    @property
+    def envelope(self) -> dict[str, Any]:
+        """The fields that version 2 adds."""
+        return {"topic": self.topic, "headers": self.headers}
 
     def as_resent(self) -> object:
         """Return a message with only the parts that are equal when a producer sends it again."""
-        headers = [pair for pair in self.envelope["headers"] if not _names_sending(pair)]
+        headers = [pair for pair in self.headers if not _names_sending(pair)]
         parts = {**dict.fromkeys(MESSAGE_FIELDS), **self.content, "timestamp": None}
-        return SimpleNamespace(**{**parts, "topic": self.envelope["topic"], "headers": headers})
+        return SimpleNamespace(**{**parts, "topic": self.topic, "headers": headers})
 
 
 def _names_sending(header: object) -> bool:
@@ -66,39 +92,45 @@ def is_consumer(value: object) -> bool:
     return hasattr(type(value), "subscribe") and hasattr(type(value), "assignment")
 
 
-def message_of(value: object) -> MessageIdentity | None:
+def message_of(value: Any) -> MessageIdentity | None:
     """Return the Kafka message that a value represents, or None."""
-    if type(value) in _PLAIN_TYPES:
+    kind = type(value)
+    if kind in _PLAIN_TYPES:
         return None
-    if namespace_of(value) is not None:
-        return None  # a database or collection object has every attribute
-    value = getattr(value, "raw_message", value)  # FastStream wraps the library's message
-    if not all(hasattr(value, name) for name in MESSAGE_FIELDS):
-        return None
-    fields = {}
-    for name in MESSAGE_FIELDS:
-        member = getattr(value, name)
-        fields[name] = member() if callable(member) else member  # confluent-kafka has methods
-    if isinstance(fields["timestamp"], tuple):  # confluent-kafka adds the timestamp's type
-        fields["timestamp"] = fields["timestamp"][-1]
-    return MessageIdentity(
-        position=f"{fields['topic']}/{fields['partition']}/{fields['offset']}",
-        content={name: fields[name] for name in ("key", "value", "timestamp")},
-        envelope={"topic": str(fields["topic"]), "headers": _headers_of(value)},
-    )
+    # The commonest class needs no inspection, which would take most of the time.
+    if kind is getattr(sys.modules.get("confluent_kafka.cimpl"), "Message", None):
+        topic, partition, offset = value.topic(), value.partition(), value.offset()
+        key, payload, timestamp = value.key(), value.value(), value.timestamp()
+    else:
+        if namespace_of(value) is not None:
+            return None  # a database or collection object has every attribute
+        value = getattr(value, "raw_message", value)  # FastStream wraps the library's message
+        try:
+            members = _members_of(value)
+        except AttributeError:
+            return None
+        if any(map(callable, members)):  # as in confluent-kafka
+            members = tuple(member() if callable(member) else member for member in members)
+        topic, partition, offset, key, payload, timestamp = members
+    if isinstance(timestamp, tuple):  # confluent-kafka adds the timestamp's type
+        timestamp = timestamp[-1]
+    position = f"{topic}/{partition}/{offset}"
+    return MessageIdentity(position, str(topic), key, payload, timestamp, _headers_of(value))
 
 
-def _headers_of(message: object) -> list[object]:
+def _headers_of(message: object) -> tuple[object, ...]:
     """Return the headers as pairs. Without any, the libraries give None, a list or a tuple."""
     headers = getattr(message, "headers", None)
     if callable(headers):
         try:
             headers = headers()
         except (UnicodeDecodeError, SystemError):  # confluent-kafka, if a name is not UTF-8
-            return []
-    if isinstance(headers, dict):
-        return list(headers.items())
-    return list(headers) if isinstance(headers, list | tuple) else []
+            return ()
+    if headers is None:
+        return ()
+    if isinstance(headers, (list, tuple)):
+        return tuple(headers)
+    return tuple(headers.items()) if isinstance(headers, dict) else ()
 
 
 class MessageSnapshot:
@@ -114,14 +146,29 @@ class MessageSnapshot:
     def __init__(self, message: Any, headers: Sequence[object]) -> None:
         self._message = message
         self._headers = headers
-        self._value = message.value() if callable(message.value) else message.value
-        self._key = message.key() if callable(message.key) else message.key
-        self._topic = message.topic() if callable(message.topic) else message.topic
+        value, key, topic = message.value, message.key, message.topic
+        self._value = value() if callable(value) else value
+        self._key = key() if callable(key) else key
+        self._topic = topic() if callable(topic) else topic
+
+    @classmethod
+    def of_undecoded(cls, value: object) -> MessageSnapshot | None:
+        """Return the snapshot of a library's own message with an immutable key and value.
+
+        Such a message holds nothing else that a rerun needs. For any other value, return None.
+        """
+        kind = type(value)
+        if (kind.__module__, kind.__name__) not in _LIBRARY_CLASSES:
+            return None
+        snapshot = cls(value, _headers_of(value))
+        is_undecoded = type(snapshot._value) in SCALAR_TYPES and type(snapshot._key) in SCALAR_TYPES
+        return snapshot if is_undecoded else None
 
     def has_changed(self) -> bool:
         """Return whether the message has another value or key now."""
-        now = MessageSnapshot(self._message, ())
-        return (now._value, now._key) != (self._value, self._key)
+        value, key = self._message.value, self._message.key
+        now = (value() if callable(value) else value, key() if callable(key) else key)
+        return now != (self._value, self._key)
 
     def restore(self) -> None:
         """Give the message its original parts."""
