@@ -13,7 +13,7 @@ from bson.errors import BSONError
 from saferetry._driver.types import AnyClient
 
 # Most values have one of these immutable types, and need neither copying nor converting.
-SCALAR_TYPES = frozenset({str, int, float, bool, bytes, type(None)})
+SCALAR_TYPES: frozenset[type] = frozenset({str, int, float, bool, bytes, type(None)})
 
 MAX_DOCUMENT_BYTES = 16 * 2**20
 
