@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from saferetry._demo.process import Process
+from tests.chaos.stacks import stacks_of
 from tests.support import random_name
 
 _GRACE_PERIOD = 30.0  # seconds between SIGTERM and SIGKILL
@@ -24,7 +25,7 @@ class Fleet:
 
     Attributes:
         members: The processes that are meant to be running, by name.
-        errors: The last output of each process that crashed or hung.
+        errors: The last output of each process that crashed or hung, and the latter's stacks.
         slowest_shutdown: The longest time from SIGTERM to the exit, in seconds.
     """
 
@@ -53,6 +54,8 @@ class Fleet:
         try:
             process.terminate(_GRACE_PERIOD)
         except subprocess.TimeoutExpired:
+            stacks = stacks_of(process._popen.pid, self._folder / f"{name}.log")
+            self.errors.append(f"{name} has ignored SIGTERM.\n{stacks}")
             process.kill()
         self.slowest_shutdown = max(self.slowest_shutdown, time.monotonic() - started_at)
         # A process dies of SIGTERM if it has not installed its signal handler yet.

@@ -16,6 +16,7 @@ from pymongo.errors import DuplicateKeyError
 
 import saferetry
 from saferetry import App, Settings, events
+from saferetry._runtime.signals import print_stacks_on_signal
 from tests.chaos.modes import MODES, write_unread, writes_without_reading
 from tests.chaos.outbox_worker import write_effects
 from tests.consumer.worker import Job, keep_reporting
@@ -94,5 +95,6 @@ def forward(job: Job) -> None:
 
 
 if __name__ == "__main__":
+    print_stacks_on_signal()
     logging.basicConfig(format="%(asctime)s %(message)s")
     forward(Job(**json.loads(sys.argv[1])))

@@ -19,6 +19,7 @@ from confluent_kafka import Producer
 
 import saferetry
 from saferetry import App
+from saferetry._runtime.signals import print_stacks_on_signal
 from tests.chaos.modes import MODES, write_unread, writes_without_reading
 from tests.consumer.worker import Job, keep_reporting
 
@@ -101,4 +102,5 @@ def forward(job: Job) -> None:
 
 
 if __name__ == "__main__":
+    print_stacks_on_signal()
     forward(Job(**json.loads(sys.argv[1])))

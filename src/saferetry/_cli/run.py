@@ -29,7 +29,7 @@ from saferetry._cli.options import (
     require_kafka_config,
 )
 from saferetry._registry import registry_of
-from saferetry._runtime.signals import stop_on_signals
+from saferetry._runtime.signals import print_stacks_on_signal, stop_on_signals
 from saferetry._runtime.status import Status
 from saferetry.app import App
 from saferetry.errors import ConfigurationError, SafeRetryError
@@ -74,8 +74,9 @@ def run(
 ) -> None:
     """Consume an app's topics and deliver its outbox, until SIGTERM or Ctrl-C.
 
-    Exits with status 0 after a clean stop, 1 after an error, 2 if the configuration is wrong, and 3 if the shutdown timeout has cut work short.
+    Exits with status 0 after a clean stop, 1 after an error, 2 if the configuration is wrong, and 3 if the shutdown timeout has cut work short. SIGUSR1 prints the stack of every thread.
     """  # noqa: E501 - the help keeps a paragraph's line breaks
+    print_stacks_on_signal()
     worker = _Worker(reference, log_format)
     with stop_on_signals(worker.stop):
         try:

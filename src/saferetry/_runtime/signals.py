@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import faulthandler
 import os
 import signal
 import threading
@@ -12,6 +13,8 @@ from types import FrameType
 _Handler = Callable[[int, FrameType | None], object] | int
 
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+
+_STANDARD_ERROR = 2  # `sys.stderr` may have been replaced by something without a descriptor
 
 _replaced: dict[signal.Signals, _Handler] = {}
 _masks_before_fork: dict[int, Iterable[int]] = {}  # by thread
@@ -44,6 +47,15 @@ def stop_on_signals(
         elif _replaced:  # a forked process has restored them already
             for number, handler in previous.items():
                 signal.signal(number, handler)
+
+
+def print_stacks_on_signal() -> None:
+    """Make SIGUSR1 print every thread's stack, unless the process has another use for it.
+
+    The handler is written in C, so it also runs while a thread is stuck and holds the GIL.
+    """
+    if hasattr(signal, "SIGUSR1") and signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
+        faulthandler.register(signal.SIGUSR1, _STANDARD_ERROR, all_threads=True)
 
 
 def _restore_handlers() -> None:
