@@ -11,9 +11,11 @@
 #   make compose       the manual's compose files on a real mongod, without Docker; needs Node.js and npm, for mongosh
 #   make alerts        the tests of the example's alert rules; needs Prometheus's promtool: PROMTOOL=its-path
 #   make test-kafka    the Kafka tests on Apache Kafka; needs Java 17 and Maven. Another client: CONFLUENT_KAFKA=2.13.0
+#                      on another broker, also for the chaos runs: KAFKA_VERSION=3.9 or 4.2
 #   make test-upgrade  releases 0.1 to 0.5 beside this one, on Apache Kafka; needs the git history
 #   make chaos         consumers under faults on three Kafka brokers: MESSAGES=20000 MODES=batch PROTOCOLS=consumer
-#   make chaos-outbox  topic to MongoDB to topic under faults: MESSAGES=20000 MODES=batch TOPOLOGY=sharded BROKERS=3
+#   make chaos-outbox  topic to MongoDB to topic under faults: MESSAGES=20000 MODES=batch TOPOLOGY=sharded BROKERS=3 ROUNDS=20
+#   make chaos-leaderless relays commit while crashed brokers leave their partitions without a leader: COMMITS=100
 #   make chaos-lag     the same with guarded handlers under lag and rollbacks: ROUNDS=3 MODES=batch TOPOLOGY=sharded
 #   make matrix        the tests, with all twins and slices, on MongoDB 6.0, 7.0, 8.0 and 8.3: VERSIONS="7.0 8.3"
 #   make campaign      random handlers under random faults: SEED=7 RECORDS=4000 NODES=3 MONGODB=8.3 PYMONGO=4.17.0
@@ -65,12 +67,13 @@ HAS_ROOM_IN_MEMORY = $(shell grep -qs ' /dev/shm .*noexec' /proc/mounts || \
 	df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 > 8 * 1024 * 1024')
 pytest compose test-kafka test-slices test-upgrade: export TMPDIR ?= $(if $(HAS_ROOM_IN_MEMORY),/dev/shm,/tmp)
 
+export KAFKA_VERSION
 ifdef MONGODB
 export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help mongod kafka agents demo test test-fast test-python test-slices test-kafka test-upgrade chaos chaos-outbox chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
+.PHONY: help mongod kafka agents demo test test-fast test-python test-slices test-kafka test-upgrade chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
 .DELETE_ON_ERROR:
 
 help:
@@ -167,7 +170,10 @@ chaos: kafka mongod
 
 chaos-outbox: kafka mongod
 	$(BIN)/python -m tests.chaos.outbox --messages $(or $(MESSAGES),20000) --topology $(TOPOLOGY) \
-		--brokers $(or $(BROKERS),1) $(if $(MODES),--modes $(MODES))
+		--brokers $(or $(BROKERS),1) --rounds $(or $(ROUNDS),1) $(if $(MODES),--modes $(MODES))
+
+chaos-leaderless: kafka mongod
+	$(BIN)/python -m tests.chaos.leaderless --commits $(or $(COMMITS),100)
 
 chaos-lag: kafka mongod
 	$(BIN)/python -m tests.chaos.rollbacks --messages $(or $(MESSAGES),2000) --topology $(TOPOLOGY) \

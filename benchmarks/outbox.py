@@ -19,6 +19,8 @@ from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext
 from itertools import pairwise
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 from confluent_kafka import Message
@@ -29,6 +31,7 @@ from benchmarks.workloads import PARTITIONS, SALE, encoded_orders
 from saferetry import App
 from saferetry._demo.mongod import Mongod
 from saferetry._outbox.relay.loop import Relay
+from tests.compatibility.upgrade import releases
 from tests.support import random_name
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster
@@ -41,6 +44,7 @@ PAIRED_MESSAGES = 10_000
 WARM_UP_BATCHES = 16
 LATENCY_SAMPLES = 60
 FILL_BATCH = 5_000
+COMPARED_BACKLOG = 50_000
 
 BASELINE = "without publish"
 STAGING = "publish, no relay"
@@ -199,6 +203,31 @@ def drain_in_new_process(broker: Broker, uri: str, backlog: int) -> tuple[float,
         return pool.submit(drain, broker.address, uri, name).result()
 
 
+def report_drains_against(release: str, broker: Broker, uri: str, rounds: int) -> None:
+    """Print this relay's rate over that of an earlier release, from alternating drains."""
+    program = "import sys, benchmarks.outbox as b; print(b.drain(*sys.argv[1:])[0])"
+
+    def rate_of(source: Path) -> float:
+        name = create_output(broker)
+        with open_app(uri, name) as app:
+            fill(app, COMPARED_BACKLOG)
+        root = Path(__file__).parents[1]
+        arguments = ("-c", program, broker.address, uri, name)
+        return float(releases.python(*arguments, source=source, cwd=root))
+
+    with TemporaryDirectory() as folder:
+        sources = [releases.extract(release, Path(folder)), releases.CURRENT]
+        rate_of(releases.CURRENT)  # warms the broker up
+        ratios = []
+        for number in range(rounds):
+            rates = {source: rate_of(source) for source in sources[:: -1 if number % 2 else 1]}
+            earlier, current = (rates[source] for source in sources)
+            ratios.append(current / earlier)
+            print(f"{release}: {earlier:.0f}/s, now: {current:.0f}/s", flush=True)
+    spread = f"({min(ratios):.2f} to {max(ratios):.2f})"
+    print(f"drain rate over that of {release}: {statistics.median(ratios):.2f} {spread}")
+
+
 def latencies(broker: Broker, uri: str) -> list[float]:
     """Return the milliseconds from each call's commit to a `read_committed` consumer."""
     name = create_output(broker)
@@ -237,9 +266,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.outbox", description=__doc__)
     parser.add_argument("--rounds", type=int, default=5, help="measurements per handler variant")
     parser.add_argument("--backlogs", type=int, nargs="*", default=[50_000, 500_000])
+    parser.add_argument("--against", choices=releases.COMMITS, help="only compare the drain rate")
     options = parser.parse_args()
     logging.disable()
     with Broker(KraftCluster(1)) as broker, Mongod() as server:
+        if options.against:
+            report_drains_against(options.against, broker, server.uri, options.rounds)
+            return
         deciles = statistics.quantiles(latencies(broker, server.uri), n=10)
         print(f"latency: median {deciles[4]:.0f} ms, 90th percentile {deciles[8]:.0f} ms\n")
         publishing = report_handlers(broker, server.uri, options.rounds)

@@ -11,7 +11,9 @@ from pymongo import WriteConcern
 
 from saferetry import App, MongoClient
 from saferetry._base.steps import run
+from saferetry._outbox.relay.lease import Lease
 from saferetry._outbox.relay.pending import PendingMessages
+from saferetry._outbox.relay.spans import Place, Span
 from saferetry._outbox.report import report_on
 from saferetry._registry import registry_of
 from tests.cli.runner import run_cli
@@ -125,16 +127,22 @@ def test_the_outboxs_loops_read_only_what_they_deliver(app, database, log, is_up
     add_calls(database, "other", "mail", due=PAST)
     add_to_outbox(database, "shop", topic="events")
     with running(app):
-        eventually(lambda: len(outbox.index_information()) == 3 + is_upgraded, TIMEOUT)
+        eventually(lambda: len(outbox.index_information()) == 4, TIMEOUT)
         wait_for_polls(log, 1)
         with profiled(database) as operations, app.client.start_session() as session:
             outbox.update_one({"call": "mail", "due": FUTURE}, {"$set": {"due": PAST}})
             wait_for_polls(log, 4)
-            messages = PendingMessages(registry_of(app).outbox, session)
+            store = registry_of(app).outbox
+            messages = PendingMessages(store, Lease(store), session)
             assert run(messages.topics()) == ["events"]
             ids = [message["_id"] for message in run(messages.oldest("events", 2))]
-            assert run(messages.contains_any(ids))
+            assert run(messages.take_charge(ids))
             run(messages.mark(ids[0], "INVALID_RECORD"))
+            if not is_upgraded:  # no relay runs here, which would add the index
+                span = Span(Place("events", 0), 0, 0, 1)
+                run(messages.hold({span: ids[:1]}))
+                assert run(messages.held()) == [span]
+                run(messages.delete_held(span))
             run(messages.delete(ids))
     assert any("findAndModify" in each["command"] for each in operations)
     assert excess(operations, "docsExamined", "keysExamined") == []

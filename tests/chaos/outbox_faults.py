@@ -1,10 +1,16 @@
-"""The faults that the outbox's chaos run adds: to relays, and to servers without a replica."""
+"""The faults that the outbox's chaos run adds: to relays, and to the last replicas of servers."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 from tests.chaos.harness import Harness
-from tests.support.kraft import KraftNode
+from tests.support import eventually
+from tests.support.kraft import KraftCluster
 from tests.support.sharded import ShardedCluster
+
+_TIMEOUT = 120.0  # seconds
 
 
 def kill_relay(moment: str, run: Harness) -> str:
@@ -23,12 +29,49 @@ def suspend_relay(moment: str, run: Harness) -> str:
     return f"relay suspended {moment} until it was replaced"
 
 
-def crash_only_broker(node: KraftNode, run: Harness) -> str:
-    """Kill the cluster's only broker, and start it again."""
+def crash_all_brokers(cluster: KraftCluster, run: Harness) -> str:
+    """Kill every broker at once, and start them again."""
+    with _without_leaders(run):
+        for node in cluster.nodes:
+            node.kill()
+        for node in cluster.nodes:
+            node.process.start()
+        for node in cluster.nodes:
+            node.wait_until_ready()
+    return "all brokers killed"
+
+
+def lose_last_replica(cluster: KraftCluster, run: Harness) -> str:
+    """Kill an output partition's follower and then its leader, and start the follower first."""
+    topic = f"{run.workload.name}.out"
+
+    def describe():
+        return run.kafka.admin.list_topics(topic, _TIMEOUT).topics[topic].partitions[0]
+
+    partition = describe()
+    leader = cluster.nodes[partition.leader]
+    [follower] = [cluster.nodes[each] for each in partition.replicas if each != leader.id]
+    with _without_leaders(run):
+        follower.stop()
+        eventually(lambda: describe().isrs == [leader.id], _TIMEOUT)
+        run.wait_until_flowing()
+        leader.kill()
+        follower.process.start()  # the controllers have a majority again
+        eventually(lambda: describe().leader < 0, _TIMEOUT)
+        leader.start()
+        follower.wait_until_ready()
+    return f"broker {leader.id} killed, the last in-sync replica of an output partition"
+
+
+@contextmanager
+def _without_leaders(run: Harness) -> Iterator[None]:
+    """Allow copies of the messages that are under way while partitions are offline."""
+    before = run.traffic.processed
     with run.traffic.outage():
-        node.kill()
-        node.start()
-    return "broker killed"
+        yield
+    run.wait_until_flowing()
+    for partition, count in run.traffic.sent().items():
+        run.workload.may_repeat.update((partition, n) for n in range(before[partition], count))
 
 
 def crash_shard(cluster: ShardedCluster, name: str, run: Harness) -> str:

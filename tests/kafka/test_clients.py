@@ -1,5 +1,7 @@
 """The settings that each of saferetry's Kafka clients gets. No server is needed."""
 
+import logging
+
 import pytest
 
 from saferetry._kafka import clients
@@ -19,7 +21,7 @@ BUILDERS = {
     "group_consumer": lambda config: clients.group_consumer(config, {"stats_cb": ignore}, ignore),
     "dead_letter_producer": clients.dead_letter_producer,
     "dead_letter_reader": clients.dead_letter_reader,
-    "relay_producer": lambda config: clients.relay_producer(config, "relay", ignore, ignore),
+    "relay_producer": lambda config: clients.relay_producer(config, "relay", ignore),
     "receipt_reader": lambda config: clients.receipt_reader(config, "relay", ignore),
     "offsets_client": lambda config: clients.offsets_client(config.settings, "other"),
     "metadata_admin": lambda config: clients.metadata_admin(config.settings, ignore),
@@ -30,9 +32,10 @@ DEFAULTS = {
         "fetch.queue.backoff.ms": 50,
         "queued.max.messages.kbytes": 2048,
         "queued.min.messages": 2000,
+        "logger": logging.getLogger("librdkafka"),
     },
     "dead_letter_producer": {
-        "log_level": 3,
+        "log_level": 2,
         "message.max.bytes": 1_000_000_000,
         "compression.type": "gzip",
     },
@@ -41,8 +44,8 @@ DEFAULTS = {
         "queued.max.messages.kbytes": 2048,
         "queued.min.messages": 2000,
     },
-    "relay_producer": {"log_level": 3},
-    "receipt_reader": {"log_level": 3},
+    "relay_producer": {"log_level": 2},
+    "receipt_reader": {"log_level": 2},
 }
 OVERRIDES = {
     "group_consumer": {
@@ -64,7 +67,7 @@ OVERRIDES = {
     "relay_producer": {
         "acks": "all",
         "enable.idempotence": True,
-        "delivery.report.only.error": True,
+        "delivery.report.only.error": False,
         "retry.backoff.ms": 500,
         "retry.backoff.max.ms": 1_000,
         "message.timeout.ms": 15_000,
@@ -72,11 +75,16 @@ OVERRIDES = {
         "metadata.recovery.strategy": "none",
         "transactional.id": "relay",
         "error_cb": CALLBACK,
-        "on_delivery": CALLBACK,
     },
     "receipt_reader": {
         "group.id": "relay",
         "isolation.level": "read_committed",
+        "allow.auto.create.topics": False,
+        "auto.offset.reset": "error",
+        "enable.partition.eof": True,
+        "fetch.wait.max.ms": 100,
+        "queued.min.messages": 1,
+        "socket.timeout.ms": 10_000,
         "enable.auto.commit": False,
         "error_cb": CALLBACK,
     },
@@ -97,6 +105,7 @@ UNFIT_FOR_RELAY = [
     "linger.ms",
     "queue.buffering.max.ms",
     "group.instance.id",
+    "on_delivery",
 ]
 IGNORED = {
     "dead_letter_producer": [

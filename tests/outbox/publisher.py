@@ -47,6 +47,14 @@ class Publisher:
         """Wait until the outbox has no message for a topic."""
         eventually(lambda: not self.outbox.find_one({"topic": topic or self.shop.name}), TIMEOUT)
 
+    def count_held(self) -> int:
+        """Return how many messages the relay keeps until readers can see them."""
+        return self.outbox.count_documents({"held": {"$exists": True}})
+
+    def wait_until_held(self, count: int) -> None:
+        """Wait until the outbox has this many messages, and the relay has held them all."""
+        eventually(lambda: self.count_held() == self.outbox.count_documents({}) == count, TIMEOUT)
+
     def wait_until_blocked(self, topic: str, error: str) -> Any:
         """Wait until a message holds up a topic with this error, and return its document."""
         return eventually(lambda: self.outbox.find_one({"topic": topic, "error": error}), TIMEOUT)

@@ -6,7 +6,7 @@ from confluent_kafka.admin import NewTopic
 
 from tests.support.broker import Broker
 from tests.support.group import TIMEOUT
-from tests.support.kafka_distribution import KEEPS_COMMITS, NEWEST
+from tests.support.kafka_distribution import SKIPS_MARKERS
 from tests.support.kraft import KraftCluster
 from tests.support.topic_reader import read_to_end
 
@@ -21,9 +21,9 @@ def begin_with(producer, value):
     assert producer.flush(TIMEOUT) == 0
 
 
-@pytest.mark.parametrize(("version", "kept"), [(KEEPS_COMMITS, [b"committed"]), (NEWEST, [])])
-def test_later_abort_undoes_the_commit_only_where_the_manual_warns(version, kept):
-    cluster = KraftCluster(3, version=version)
+def test_later_abort_undoes_the_commit_only_on_the_releases_that_the_manual_names():
+    kept = [] if SKIPS_MARKERS else [b"committed"]
+    cluster = KraftCluster(3)
     leader = cluster.nodes[2]
     with Broker(cluster) as kafka:
         config = {"min.insync.replicas": "1"}

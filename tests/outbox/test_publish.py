@@ -45,7 +45,7 @@ async def test_messages_are_stored_in_order_by_one_more_command(service):
     assert published(service) == ["é", "second"] * 2
     assert outbox.find_one({"key": b"a"})["headers"] == [["v", b"1"], ["v", None]]
     assert len(outbox.distinct("ts")) == len(outbox.distinct("id")) == 4
-    assert len(outbox.index_information()) == 3
+    assert len(outbox.index_information()) == 4
 
 
 async def test_a_handler_that_does_not_publish_never_touches_the_outbox(service):

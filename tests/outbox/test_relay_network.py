@@ -153,8 +153,8 @@ def test_the_producer_outlasts_an_outage_of_all_brokers(open_shop, proxied_kafka
     def has_seen_the_outage():
         return any(e.code() == KafkaError._ALL_BROKERS_DOWN for e in errors)
 
-    def relay_producer(config, kafka_id, _on_error, on_delivery):
-        return original(config, kafka_id, errors.append, on_delivery)
+    def relay_producer(config, kafka_id, _on_error):
+        return original(config, kafka_id, errors.append)
 
     original = clients.relay_producer
     monkeypatch.setattr(clients, "relay_producer", relay_producer)

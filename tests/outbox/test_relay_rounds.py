@@ -1,7 +1,7 @@
 """Healthy topics share a Kafka transaction, which none of them can hold up or have repeated."""
 
 import pytest
-from confluent_kafka import ConsumerGroupTopicPartitions, KafkaError, KafkaException
+from confluent_kafka import ConsumerGroupTopicPartitions, KafkaError, KafkaException, TopicPartition
 
 from saferetry import events
 from saferetry._outbox.relay.pending import PendingMessages
@@ -39,7 +39,7 @@ def transactions(monkeypatch):
 
     def record(self, batches, receipt):
         attempted.append(set(batches))
-        send(self, batches, receipt)
+        return send(self, batches, receipt)
 
     monkeypatch.setattr(TransactionalProducer, "send", record)
     return attempted
@@ -97,10 +97,10 @@ def test_a_topic_that_is_deleted_under_the_relay_starves_no_other(shop, publishe
 def test_an_unclassified_error_of_one_topic_starves_no_other(publisher, topics, monkeypatch):
     produce = TransactionalProducer._produce
 
-    def fail(self, topic, messages):
+    def fail(self, topic, *args):
         if topic == topics[0]:
             raise KafkaException(KafkaError(KafkaError.UNKNOWN))
-        produce(self, topic, messages)
+        produce(self, topic, *args)
 
     monkeypatch.setattr(TransactionalProducer, "_produce", fail)
     with publisher.relay():
@@ -118,6 +118,11 @@ def test_a_successor_repeats_no_topic_of_a_committed_transaction(
     app = shop.app()
     with monkeypatch.context() as patch:
         patch.setattr(PendingMessages, "delete", crash)
+        if event == "0.3 has recorded it":
+            patch.setattr(
+                "saferetry._outbox.relay.producer.receipts_for",
+                lambda names, receipt, _: [TopicPartition(name, 0, receipt) for name in names],
+            )
         shop.run(app)
     batch = publisher.leases.find_one()["batch"]
     assert len(batch["ids"]) == 6

@@ -40,11 +40,11 @@ def stalled_relay(publisher, monkeypatch):
         stalled = threading.Event()
         woken = threading.Event()
 
-        def stall_once(*args):
+        def stall_once(*args, **kwargs):
             if not stalled.is_set():
                 stalled.set()
                 woken.wait()
-            return original(*args)
+            return original(*args, **kwargs)
 
         monkeypatch.setattr(owner, method, stall_once)
         with publisher.relay():

@@ -1,8 +1,6 @@
 """When the outbox tries again: a blocked topic, a request to Kafka, an after-commit call."""
 
-import gc
 import random
-import weakref
 from unittest.mock import Mock
 
 import pytest
@@ -103,6 +101,7 @@ def failing_producer(driven_clock, monkeypatch):
             init_transactions = Mock(side_effect=fail)
 
         monkeypatch.setattr(clients, "Producer", Client)
+        monkeypatch.setattr("saferetry._outbox.relay.reader._TIMEOUT", 0.001)
         offline = KafkaConfig("shop", {"bootstrap.servers": ""})
         return TransactionalProducer(offline, "relay", on_wait)
 
@@ -128,23 +127,3 @@ def test_a_request_that_requires_an_abort_is_not_repeated(failing_producer, driv
         producer.fence_predecessors()
     producer.close()
     assert driven_clock.waits == []
-
-
-def test_close_frees_the_client_after_a_failed_request(monkeypatch):
-    class Client(clients.Producer):
-        """Can be weakly referenced."""
-
-    monkeypatch.setattr(clients, "Producer", Client)
-    monkeypatch.setattr("saferetry._outbox.relay.producer._WAIT_SLICE", 0.01)
-    monkeypatch.setattr("saferetry._outbox.relay.producer._REQUEST_TIMEOUT", 0)
-    offline = KafkaConfig("shop", {"bootstrap.servers": ""})
-    producer = TransactionalProducer(offline, "relay", Mock())
-    client = weakref.ref(producer._producer)
-    gc.disable()
-    try:
-        with pytest.raises(KafkaException):
-            producer.fence_predecessors()
-        producer.close()
-        assert client() is None
-    finally:
-        gc.enable()

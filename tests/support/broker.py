@@ -149,10 +149,19 @@ class Broker:
         self._producer = Producer({**settings, "enable.idempotence": not self._is_embedded})
 
     def create_topic(
-        self, name: str, partitions: int = 1, config: Mapping[str, str] | None = None
+        self,
+        name: str,
+        partitions: int = 1,
+        config: Mapping[str, str] | None = None,
+        replicas: int | None = None,
     ) -> None:
         """Create a topic and wait until it can be used."""
-        topic = NewTopic(name, partitions, self._replicas, config=dict(config or {}))
+        topic = NewTopic(
+            name,
+            partitions,
+            min(replicas or self._replicas, self._replicas),
+            config=dict(config or {}),
+        )
         self.admin.create_topics([topic])[name].result(_TIMEOUT)
         if not self._is_embedded:
             self.wait_for_leaders(name, partitions)

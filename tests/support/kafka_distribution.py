@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import shutil
 import subprocess
 import sys
@@ -14,8 +15,12 @@ from platformdirs import user_cache_path
 from saferetry._demo.process import LabError
 
 NEWEST = "4.4.0"
-# The newest release that finishes a commit whose partition has no leader. See docs/outbox-relay.md.
-KEEPS_COMMITS = "4.2.2"
+_RELEASES = {"3.9": "3.9.2", "4.2": "4.2.2", "4.4": NEWEST}
+_CHOICE = os.environ.get("KAFKA_VERSION") or NEWEST
+# What the tests run: one of the series above, or any release by its full number.
+VERSION = _RELEASES.get(_CHOICE, _CHOICE)
+HAS_CONSUMER_PROTOCOL = not VERSION.startswith("3.")  # KIP-848
+SKIPS_MARKERS = VERSION.startswith(("4.3.", "4.4."))  # of a partition without a leader
 
 _POM = Path(__file__).with_name("kafka-pom.xml")
 _COPY_DEPENDENCIES = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"

@@ -13,13 +13,12 @@ from confluent_kafka.admin import AdminClient, ClusterMetadata
 
 from saferetry._demo.ports import reserve_port
 from saferetry._demo.process import LabError, Process
-from tests.support.kafka_distribution import NEWEST, java_command, run_tool
+from tests.support.kafka_distribution import VERSION, java_command, run_tool
 
 _TIMEOUT = 120.0  # seconds
 _CLUSTER_ID = "c2FmZXJldHJ5LWthZmthMQ"  # any 16 bytes, in Base64
 OTHER_CLUSTER_ID = "c2FmZXJldHJ5LWthZmthMg"
 _PROPERTIES = {
-    "process.roles": "broker,controller",
     "controller.listener.names": "CONTROLLER",
     "auto.create.topics.enable": "false",
     # Groups form and expel their members quickly.
@@ -44,7 +43,7 @@ _PROPERTIES = {
 
 
 class KraftNode:
-    """One process that is both broker and controller. It keeps its data when it is stopped.
+    """One broker, which may also be a controller. It keeps its data when it is stopped.
 
     Attributes:
         id: Its `node.id`.
@@ -52,8 +51,9 @@ class KraftNode:
         controller_address: Its controller listener as "host:port".
     """
 
-    def __init__(self, node_id: int, version: str) -> None:
+    def __init__(self, node_id: int, version: str, *, is_controller: bool = True) -> None:
         self.id = node_id
+        self.is_controller = is_controller
         self._version = version
         self._port = reserve_port()
         self.address = f"127.0.0.1:{self._port}"
@@ -63,10 +63,14 @@ class KraftNode:
         """Write the configuration and empty storage. `listeners` adds to the node's own."""
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir()
-        listeners = f"PLAINTEXT://{self.address},CONTROLLER://{self.controller_address}"
+        listeners, roles = f"PLAINTEXT://{self.address}", "broker"
+        if self.is_controller:
+            listeners += f",CONTROLLER://{self.controller_address}"
+            roles += ",controller"
         if "listeners" in properties:
             listeners += f",{properties['listeners']}"
         own = {"node.id": self.id, "log.dirs": folder / "data", "listeners": listeners}
+        own["process.roles"] = roles
         file = folder / "server.properties"
         file.write_text(
             "".join(f"{name}={value}\n" for name, value in {**properties, **own}.items())
@@ -122,6 +126,8 @@ class KraftNode:
 class KraftCluster:
     """Nodes that all replicate every topic. A majority of them must acknowledge a write.
 
+    The first `controllers` nodes, by default all, are also controllers.
+
     Attributes:
         nodes: The nodes, indexed by their id.
         address: The bootstrap servers.
@@ -133,12 +139,18 @@ class KraftCluster:
         properties: Mapping[str, object] | None = None,
         *,
         cluster_id: str = _CLUSTER_ID,
-        version: str = NEWEST,
+        version: str = VERSION,
+        controllers: int | None = None,
     ) -> None:
         self._cluster_id = cluster_id
-        self.nodes = [KraftNode(node_id, version) for node_id in range(size)]
+        self.nodes = [
+            KraftNode(node_id, version, is_controller=node_id < (controllers or size))
+            for node_id in range(size)
+        ]
         self.address = ",".join(node.address for node in self.nodes)
-        voters = ",".join(f"{node.id}@{node.controller_address}" for node in self.nodes)
+        voters = ",".join(
+            f"{node.id}@{node.controller_address}" for node in self.nodes[:controllers]
+        )
         majority = size // 2 + 1
         self._properties = {
             **_PROPERTIES,

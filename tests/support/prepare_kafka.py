@@ -7,18 +7,18 @@ from tempfile import TemporaryDirectory
 
 from saferetry._demo.process import LabError
 from tests.support.broker import Broker
-from tests.support.kafka_distribution import KEEPS_COMMITS, NEWEST, class_archive
+from tests.support.kafka_distribution import VERSION, class_archive
 from tests.support.kraft import KraftCluster
 
 
-def _record_classes(version: str, archive: Path) -> None:
+def _record_classes(archive: Path) -> None:
     """Run a broker once, and have the JVM archive the classes that it has loaded."""
     with TemporaryDirectory(dir=archive.parent) as folder:
         draft = Path(folder) / archive.name
         os.environ["JDK_JAVA_OPTIONS"] = (
             f'-XX:+IgnoreUnrecognizedVMOptions "-XX:ArchiveClassesAtExit={draft}"'
         )
-        cluster = KraftCluster(version=version)
+        cluster = KraftCluster()
         with Broker(cluster) as kafka:
             kafka.create_topic("orders")
             kafka.produce("orders", b"order")
@@ -29,11 +29,9 @@ def _record_classes(version: str, archive: Path) -> None:
 
 def main() -> None:
     try:
-        # Maven must not inherit the options with which the classes are recorded.
-        archives = {version: class_archive(version) for version in (NEWEST, KEEPS_COMMITS)}
-        for version, archive in archives.items():
-            if not archive.exists():
-                _record_classes(version, archive)
+        archive = class_archive(VERSION)
+        if not archive.exists():
+            _record_classes(archive)
     except LabError as exc:
         sys.exit(str(exc))
 

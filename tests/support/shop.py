@@ -18,6 +18,7 @@ from saferetry import App, Settings
 from saferetry._driver.backend import event_loop_of
 from tests.support import PATIENCE, eventually, random_name
 from tests.support.broker import Broker
+from tests.support.kafka_distribution import HAS_CONSUMER_PROTOCOL
 
 if TYPE_CHECKING:
     from tests.conftest import RawClient
@@ -28,7 +29,7 @@ FAST_JOIN_SETTINGS = {
     "heartbeat.interval.ms": 500,
     "log_level": 0,
 }
-GROUP_PROTOCOLS = ("classic", "consumer")
+GROUP_PROTOCOLS = ("classic", "consumer") if HAS_CONSUMER_PROTOCOL else ("classic",)
 
 
 def consumer_settings(kafka: Broker, options: Mapping[str, Any]) -> dict[str, Any]:

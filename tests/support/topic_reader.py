@@ -32,9 +32,18 @@ def open_reader(kafka: Broker, topic: str, isolation: str = "read_committed") ->
 
 def read_to_end(kafka: Broker, topic: str, isolation: str = "read_committed") -> list[Message]:
     """Return all messages of a topic, waiting for the outcome of any open transaction."""
+    return _read(kafka, topic, isolation, "read_uncommitted")
+
+
+def read_so_far(kafka: Broker, topic: str) -> list[Message]:
+    """Return the messages that a `read_committed` consumer can see now."""
+    return _read(kafka, topic, "read_committed", "read_committed")
+
+
+def _read(kafka: Broker, topic: str, isolation: str, isolation_of_end: str) -> list[Message]:
     messages = []
     deadline = time.monotonic() + _TIMEOUT
-    with closing(open_reader(kafka, topic, "read_uncommitted")) as reader:
+    with closing(open_reader(kafka, topic, isolation_of_end)) as reader:
         ends = {
             each.partition: reader.get_watermark_offsets(each, _TIMEOUT)[1]
             for each in reader.assignment()

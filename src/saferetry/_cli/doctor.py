@@ -489,7 +489,8 @@ def _check_kafka(config: Mapping[str, object]) -> Finding:
 
     try:
         check_login(config)
-        cluster = clients.diagnostic_admin(config).list_topics(timeout=_TIMEOUT_SECONDS)
+        with clients.diagnostic_admin(config) as admin:
+            cluster = admin.list_topics(timeout=_TIMEOUT_SECONDS)
     except (KafkaException, SafeRetryError) as exc:
         return Finding(
             "kafka",

@@ -128,9 +128,11 @@ def _print(report: AppReport, problems: Sequence[Problem], target: _Target) -> N
     )
     backlog = report.outbox.backlog
     oldest = "" if backlog["oldest"] is None else f", oldest {backlog['oldest']:.0f} s"
+    held = sum(topic.held for topic in report.outbox.topics)
+    messages = f"{backlog['messages']} ({held} held)" if held else backlog["messages"]
     output.say()
     output.say(
-        f"Outbox: messages {backlog['messages']}, calls {backlog['calls']}, "
+        f"Outbox: messages {messages}, calls {backlog['calls']}, "
         f"parked calls {backlog['parked']}{oldest}"
     )
     for problem in problems:
@@ -175,6 +177,7 @@ def _as_json(report: AppReport, problems: Sequence[Problem], target: _Target) ->
         "topics": [_topic_as_json(topic) for topic in report.topics],
         "outbox": {
             **outbox.backlog,
+            "held": sum(topic.held for topic in outbox.topics),
             "blocked_topics": {topic.name: topic.error for topic in outbox.blocked_topics},
         },
         "problems": [_problem_as_json(problem, target) for problem in problems],

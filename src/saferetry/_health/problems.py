@@ -43,6 +43,10 @@ _REMEDIES_FOR_BLOCKED_TOPICS = {
     "INVALID_RECORD": "If the topic is compacted, give the message a key.",
     "_MSG_TIMED_OUT": "Restore the leaders and replicas of the topic's partitions.",
 }
+_REMEDY_FOR_HELD_MESSAGES = (
+    "The relay's log names the partition. Restore its leader, or end the open transaction of "
+    "another producer. Leave the relay's own transactions to the relay."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -317,11 +321,12 @@ def _message_problems(outbox: OutboxReport) -> Iterator[Problem]:
                 "blocked_topic", f"Kafka holds up {waiting}: {topic.error}.", [Remedy(advice)]
             )
         elif topic.oldest > _OVERDUE:
-            yield Problem(
-                "messages_overdue",
-                f"The outbox has {waiting}, the oldest for {topic.oldest:.0f} s.",
-                [Remedy("Check that a worker runs and reaches Kafka. To start one:", _RUN)],
-            )
+            text = f"The outbox has {waiting}, the oldest for {topic.oldest:.0f} s."
+            remedies = [Remedy("Check that a worker runs and reaches Kafka. To start one:", _RUN)]
+            if topic.held:
+                text += f" It holds {topic.held} of them until Kafka shows them to readers."
+                remedies.append(Remedy(_REMEDY_FOR_HELD_MESSAGES))
+            yield Problem("messages_overdue", text, remedies)
 
 
 def _call_problems(outbox: OutboxReport, release: Release | None) -> Iterator[Problem]:

@@ -78,7 +78,8 @@ class ProgressReader:
         names = list(dict.fromkeys([*self._topics, *dead_letter_topics]))
         with self._noting_errors():
             config = KafkaConfig(self._app, self._kafka)
-            cluster = Cluster(self._kafka, names).describe(missing_ok=True)
+            with closing(Cluster(self._kafka, names)) as connection:
+                cluster = connection.describe(missing_ok=True)
             missing = [name for name in names if name not in cluster.topics]
             self._kafka_errors += [f"there is no topic {name!r}" for name in missing]
             return config, cluster

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar, cast
 
-from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
+from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 # Tracing agents replace these two in `confluent_kafka`. Theirs rewrite the headers with the trace
@@ -15,6 +15,7 @@ from confluent_kafka.cimpl import Consumer, Producer
 
 from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.errors import TokenUnavailableError
+from saferetry._kafka.logs import librdkafka_log
 from saferetry.errors import ConfigurationError
 
 _Client = TypeVar("_Client")
@@ -53,8 +54,9 @@ class _Role:
         return {**self.defaults, **kept, **self.overrides}
 
 
-# A producer would warn about every setting that is meant for consumers, and the other way round.
-_LOG_ERRORS_ONLY = {"log_level": 3}
+# A producer would warn about every setting that is meant for consumers, and the other way round. It
+# would also log each failed connection, which the relay and the consumer report themselves.
+_LOG_CRITICAL_ONLY = {"log_level": 2}
 
 _GROUP_CONSUMER = _Role(
     # saferetry has buffers of its own, and pausing a partition voids what librdkafka has queued.
@@ -80,7 +82,7 @@ _DEAD_LETTER_OVERRIDES = {
 }
 _DEAD_LETTER_PRODUCER = _Role(
     defaults={
-        **_LOG_ERRORS_ONLY,
+        **_LOG_CRITICAL_ONLY,
         "message.max.bytes": 1_000_000_000,  # a letter is larger than its message
         "compression.type": "gzip",  # the message may have fitted only when compressed
     },
@@ -116,7 +118,7 @@ RELAY_RETRY_BACKOFF_MS = 500
 _RELAY_OVERRIDES = {
     "acks": "all",  # transactions require it
     "enable.idempotence": True,  # transactions require it
-    "delivery.report.only.error": True,  # the commit confirms all other messages
+    "delivery.report.only.error": False,  # the offsets say where to look for the commit
     "retry.backoff.ms": RELAY_RETRY_BACKOFF_MS,
     "retry.backoff.max.ms": 2 * RELAY_RETRY_BACKOFF_MS,
     "message.timeout.ms": 15_000,  # a topic that takes nothing fails before the transaction does
@@ -145,7 +147,7 @@ _IGNORED_BY_RELAY = (
     "on_delivery",
 )
 _RELAY_PRODUCER = _Role(
-    defaults=_LOG_ERRORS_ONLY,
+    defaults=_LOG_CRITICAL_ONLY,
     overrides={
         **_RELAY_OVERRIDES,
         # When librdkafka bootstraps again after an outage, it keeps a discarded broker as the
@@ -156,10 +158,17 @@ _RELAY_PRODUCER = _Role(
     drops_group_callbacks=True,
 )
 _RECEIPT_READER = _Role(
-    defaults=_LOG_ERRORS_ONLY,
+    defaults=_LOG_CRITICAL_ONLY,
     overrides={
-        "isolation.level": "read_committed",  # waits for a receipt whose transaction is undecided
         "enable.auto.commit": False,  # only the relay's transactions may set a receipt
+        # For this long, librdkafka keeps asking a frozen broker for metadata.
+        "socket.timeout.ms": 10_000,
+        # It fetches single messages, to see whether they are there.
+        "allow.auto.create.topics": False,
+        "auto.offset.reset": "error",
+        "enable.partition.eof": True,
+        "fetch.wait.max.ms": 100,
+        "queued.min.messages": 1,
     },
     ignored=_IGNORED_BY_RELAY,
     drops_group_callbacks=True,
@@ -183,6 +192,8 @@ def group_consumer(
     settings = _GROUP_CONSUMER.apply(config.settings)
     if config.uses_classic_protocol:
         settings = _CLASSIC_PROTOCOL.apply(settings)
+    if "debug" not in settings:
+        settings.setdefault("logger", librdkafka_log)
     return _build(Consumer, with_callback({**settings, **statistics}, "on_commit", on_commit))
 
 
@@ -207,23 +218,23 @@ def watermark_reader(config: KafkaConfig) -> Consumer:
 
 
 def relay_producer(
-    config: KafkaConfig,
-    kafka_id: str,
-    on_error: Callable[[KafkaError], None],
-    on_delivery: Callable[[KafkaError | None, Message], None],
+    config: KafkaConfig, kafka_id: str, on_error: Callable[[KafkaError], None]
 ) -> Producer:
     """Return a producer with the transactional ID `kafka_id`."""
     settings = with_callback(_RELAY_PRODUCER.apply(config.settings), "error_cb", on_error)
-    return _build(Producer, {**settings, "transactional.id": kafka_id, "on_delivery": on_delivery})
+    return _build(Producer, {**settings, "transactional.id": kafka_id})
 
 
 def receipt_reader(
-    config: KafkaConfig, kafka_id: str, on_error: Callable[[KafkaError], None]
+    config: KafkaConfig,
+    kafka_id: str,
+    on_error: Callable[[KafkaError], None],
+    isolation: str = "read_committed",
 ) -> Consumer:
-    """Return a client for the offsets of the group `kafka_id`, which are the relay's receipts."""
+    """Return a client for the relay's topics, and for its receipts in the group `kafka_id`."""
     settings = with_callback(_RECEIPT_READER.apply(config.settings), "error_cb", on_error)
     # Not an AdminClient, whose group calls can abort the process while a broker restarts.
-    return _build(Consumer, {**settings, "group.id": kafka_id})
+    return _build(Consumer, {**settings, "group.id": kafka_id, "isolation.level": isolation})
 
 
 def offsets_client(settings: _Settings, app: str) -> Consumer:

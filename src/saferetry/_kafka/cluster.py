@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterable, Mapping
 from concurrent.futures import Future, wait
+from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar, cast
 
 from confluent_kafka import (
@@ -20,6 +23,7 @@ from confluent_kafka import (
 from confluent_kafka.admin import AdminClient
 
 from saferetry._kafka import clients
+from saferetry._kafka.closing import CLOSE_TIMEOUT, close_admin, close_aside
 from saferetry._kafka.config import has_login
 from saferetry._kafka.errors import is_broker_unavailable, is_transient_kafka_error
 from saferetry._kafka.logins import is_rejection
@@ -63,12 +67,13 @@ class ClusterInfo:
 
 
 class Cluster:
-    """A connection for describing the same topics repeatedly. Not thread-safe."""
+    """A connection for describing the same topics repeatedly. Close it. Not thread-safe."""
 
     def __init__(self, settings: Mapping[str, object], topics: Iterable[str]) -> None:
         self._settings = settings
         self._topics = list(topics)
         self._admin: AdminClient | None = None
+        self._closing: threading.Thread | None = None
         self._connection_errors: dict[int, KafkaError] = {}
         self._cluster_id = ""
         self._topic_ids: dict[str, str] = {}
@@ -103,15 +108,27 @@ class Cluster:
 
     def log_in(self, timeout: float) -> None:
         """Make a request that needs no ACL. It raises like `describe`."""
-        admin = self._connect()
+        if self._admin is None:
+            self._admin = self._connect()
         try:
-            _wait_for(admin, admin.describe_cluster(request_timeout=timeout))
+            _wait_for(self._admin, self._admin.describe_cluster(request_timeout=timeout))
         except KafkaException as exc:
             raise self._disconnect_after(exc) from exc
 
+    def close(self) -> None:
+        """Disconnect, and wait briefly for that."""
+        self._disconnect()
+        if self._closing is not None:
+            self._closing.join(CLOSE_TIMEOUT)
+
+    def _disconnect(self) -> None:
+        if self._admin is not None:
+            self._closing = close_aside(partial(close_admin, self._admin))
+            self._admin = None
+
     def _disconnect_after(self, exc: KafkaException) -> SafeRetryError:
-        """Drop the client, which would keep asking the same broker, and return what to raise."""
-        self._admin = None
+        """Close the client, which would keep asking the same broker, and return what to raise."""
+        self._disconnect()
         is_refusal = any(map(is_rejection, self._connection_errors.values()))
         error_class = ConfigurationError if is_refusal else SafeRetryError
         return error_class(f"cannot reach Kafka at {self._details(exc)}")
@@ -156,7 +173,8 @@ class Cluster:
 
 def describe_cluster(settings: Mapping[str, object], topics: list[str]) -> ClusterInfo:
     """Connect, and call `Cluster.describe` once."""
-    return Cluster(settings, topics).describe()
+    with closing(Cluster(settings, topics)) as cluster:
+        return cluster.describe()
 
 
 def check_login(settings: Mapping[str, object]) -> None:
@@ -167,7 +185,8 @@ def check_login(settings: Mapping[str, object]) -> None:
         SafeRetryError: Kafka or its token service is unreachable.
     """
     if has_login(settings):
-        Cluster(settings, ()).log_in(REQUEST_TIMEOUT)
+        with closing(Cluster(settings, ())) as cluster:
+            cluster.log_in(REQUEST_TIMEOUT)
 
 
 def log_ranges(consumer: Consumer, partitions: list[TopicPartition]) -> dict[TopicPartition, range]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from bson import ObjectId
@@ -10,7 +10,15 @@ from bson import ObjectId
 from saferetry._base.steps import Steps
 from saferetry._driver.types import Document
 from saferetry._outbox.backlog import Backlog, age_of, measure
-from saferetry._outbox.store import IS_CALL, IS_MESSAGE, IS_PARKED, IS_WAITING_CALL, OutboxStore
+from saferetry._outbox.store import (
+    IS_CALL,
+    IS_HELD,
+    IS_MESSAGE,
+    IS_PARKED,
+    IS_UNSENT,
+    IS_WAITING_CALL,
+    OutboxStore,
+)
 
 _HEAD_FIELDS = ("ts", "error", "reason")
 
@@ -26,6 +34,8 @@ class Queue:
         head_id: its `_id` in the outbox.
         error: the name of its latest error, if it has had one.
         reason: what is known about a call's error beyond its name. It may contain users' data.
+        held: how many of the messages Kafka has committed, but does not show to readers yet. The
+            first that is not among them has `head_id` and `error`, if there is one.
     """
 
     name: str
@@ -34,6 +44,7 @@ class Queue:
     head_id: ObjectId
     error: str | None
     reason: str | None
+    held: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,8 +91,15 @@ def report_on(store: OutboxStore) -> Steps[OutboxReport]:
 
 def _topics(store: OutboxStore) -> Steps[list[Queue]]:
     queues = []
-    for group in (yield from _groups(store, IS_MESSAGE, {"_id": "$topic"})):
-        queues += yield from _queue(store, group, {"topic": group["_id"]})
+    by_topic = {"_id": "$topic"}
+    held = {each["_id"]: each["count"] for each in (yield from _groups(store, IS_HELD, by_topic))}
+    for group in (yield from _groups(store, IS_MESSAGE, by_topic)):
+        of_topic = {"topic": group["_id"]}
+        found = yield from _queue(store, group, of_topic)
+        if found and (count := held.get(group["_id"])):
+            unsent = yield from _queue(store, group, of_topic | IS_UNSENT)
+            found = [replace([*unsent, *found][0], oldest=found[0].oldest, held=count)]
+        queues += found
     return queues
 
 

@@ -19,7 +19,7 @@ from saferetry._kafka.config import KafkaConfig
 from saferetry._outbox.backlog import gauges
 from saferetry._outbox.calls.functions import AfterCommitFunction
 from saferetry._outbox.calls.workers import CallWorkers
-from saferetry._outbox.store import OutboxStore
+from saferetry._outbox.store import IS_UNSENT, OutboxStore
 from saferetry._runtime.background import in_background
 from saferetry._runtime.blocking import StepRunner
 from saferetry._runtime.status import StatusReporter
@@ -131,7 +131,9 @@ class OutboxService:
                 join_all(self._calls.threads, until)
                 abandoned = [f"the after-commit call {each}" for each in self._workers.running()]
             if self._relay is not None and self._store.has_messages:
-                self._drain(self._messages, self._has_sendable_messages, until)
+                # Another producer's transaction may outlast the shutdown, which must end in time.
+                held_until = (clock.monotonic() + until) / 2
+                self._drain(self._messages, partial(self._has_messages, held_until), until)
         finally:
             self._calls.stopping.set()
             self._messages.stopping.set()
@@ -205,12 +207,12 @@ class OutboxService:
         }
         return (yield partial(self._store.collection.find_one, query, ["_id"])) is not None
 
-    def _has_sendable_messages(self, stored_by: dt.datetime) -> Steps[bool]:
-        """Return whether a message still waits for a topic that has not refused it."""
+    def _has_messages(self, held_until: float, stored_by: dt.datetime) -> Steps[bool]:
+        """Return whether a message is held, or still waits for a topic that has not refused it."""
         collection = self._store.collection
-        of_app = {"app": self._store.app}
+        awaited = {"app": self._store.app, **({} if clock.monotonic() < held_until else IS_UNSENT)}
         for topic in (yield from self._store.topics()):
-            query = of_app | {"topic": topic}
+            query = awaited | {"topic": topic}
             head = yield partial(collection.find_one, query, ["error"], sort=self._store.order)
             if head and "error" not in head and head["_id"].generation_time <= stored_by:
                 return True

@@ -5,7 +5,13 @@ id:    a random UUID as text: the header `saferetry-id`, or a call's idempotency
 ts:    the server's logical time at the insert, which orders the messages
 error: the name of the latest error, but never its text
 
-A message has `topic`, `key`, `value` and `headers`, a list of [name, value]. A call has:
+A message has `topic`, `key`, `value` and `headers`, a list of [name, value]. The relay may add:
+
+held: {partition, first, last}, while Kafka has committed it, but readers cannot see it yet. The
+      offsets are those of its transaction's first and last message in that partition.
+term: the latest term of the lease in which a relay has taken charge of it
+
+A call has:
 
 call:         the function's name
 args, kwargs: the arguments in BSON's types
@@ -46,11 +52,17 @@ COLLECTION = own_collections.OUTBOX.name
 # Filters that the indexes support, together with `app`. The one for waiting calls also needs
 # `IS_CALL` or a function's name. It compares the date, since `$exists` would read the documents.
 IS_MESSAGE: dict[str, object] = {"topic": {"$gt": ""}}
+IS_HELD: dict[str, object] = {"held.last": {"$gte": 0}}
 IS_CALL: dict[str, object] = {"call": {"$gt": ""}}
 IS_WAITING_CALL: dict[str, object] = {"due": {"$gte": dt.datetime.fromtimestamp(0, dt.UTC)}}
 IS_PARKED: dict[str, object] = {**IS_CALL, "due": None, "topic": None}
+# This one reads the documents that it skips.
+IS_UNSENT: dict[str, object] = {"held": {"$exists": False}}
 
 _MESSAGE_INDEX = IndexModel(["app", "topic", "ts"])
+_HELD_INDEX = IndexModel(
+    ["app", "topic", "held.partition", "held.last"], partialFilterExpression=IS_HELD
+)
 _CALL_INDEX = IndexModel(
     ["app", "call", "due", "ts"], partialFilterExpression={"call": {"$exists": True}}
 )
@@ -135,17 +147,21 @@ class OutboxStore(Destination):
     def _create_indexes(self, session: AnySession | None) -> Steps[None]:
         existing = yield lambda: self.collection.index_information(**in_session(session))
         if _MESSAGE_INDEX.document["key"] not in [dict(each["key"]) for each in existing.values()]:
-            indexes = [_MESSAGE_INDEX, _CALL_INDEX]
+            indexes = [_MESSAGE_INDEX, _HELD_INDEX, _CALL_INDEX]
             yield lambda: self.collection.create_indexes(indexes, **in_session(session))
 
     def topics(self, session: AnySession | None = None) -> Steps[list[str]]:
-        """Return the topics for which messages wait."""
+        """Return the topics for which messages wait or are held."""
         is_waiting = {"app": self.app, **IS_MESSAGE}
         return (yield from _distinct(self.collection, "topic", is_waiting, session))
 
     def add_call_index(self) -> Steps[None]:
         """Add the index that an outbox of release 0.3 lacks. No handler should wait for that."""
         yield from add_optional_index(self.collection, _CALL_INDEX)
+
+    def add_held_index(self) -> Steps[None]:
+        """Add the index that an outbox of release 0.5 lacks."""
+        yield from add_optional_index(self.collection, _HELD_INDEX)
 
     def insert(self, items: Sequence[Document], session: AnySession) -> Steps[None]:
         """Insert the staged items as the last statement of the session's transaction.

@@ -142,14 +142,20 @@ class GroupConsumer:
         self._lag_due = 0.0
 
         # Report bad settings and missing topics before any message is consumed.
-        self._watch = TopicWatch(Cluster(config.settings, self._topics), reporter)
         dead_letter_topics = {
             topic.dead_letters for topic in self._topics.values() if topic.dead_letters
         }
-        if dead_letter_topics:
-            describe_cluster(config.settings, list(dead_letter_topics))
-        self._dead_letters = DeadLetterProducer(config) if dead_letter_topics else None
-        self._connect()
+        with contextlib.ExitStack() as stack:
+            cluster = Cluster(config.settings, self._topics)
+            stack.callback(cluster.close)
+            self._watch = TopicWatch(cluster, reporter)
+            self._dead_letters: DeadLetterProducer | None = None
+            if dead_letter_topics:
+                describe_cluster(config.settings, list(dead_letter_topics))
+                self._dead_letters = DeadLetterProducer(config)
+                stack.callback(self._dead_letters.close)
+            self._connect()
+            self._other_clients = stack.pop_all()
 
     def partitions(self) -> tuple[Partition, ...]:
         """Return a snapshot of the partitions that have started. Thread-safe."""
@@ -193,7 +199,8 @@ class GroupConsumer:
         stores = [partition.store for partition in self.partitions()]
         self._waiting.clear()
         self._fetchers.clear()
-        _leave_group(self._consumer, self._committer, stores)
+        with self._other_clients:
+            _leave_group(self._consumer, self._committer, stores)
 
     def _replace_client(self) -> None:
         self._await_workers(list(self._fetchers))

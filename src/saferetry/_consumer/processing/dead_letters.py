@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 from confluent_kafka import TIMESTAMP_CREATE_TIME, KafkaError, KafkaException, Message
@@ -11,6 +12,7 @@ from confluent_kafka import TIMESTAMP_CREATE_TIME, KafkaError, KafkaException, M
 from saferetry._base import backoff, clock
 from saferetry._base.error_details import reason_of
 from saferetry._kafka import clients
+from saferetry._kafka.closing import SharedClient, close_producer
 from saferetry._kafka.cluster import REQUEST_TIMEOUT
 from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.errors import is_transient_kafka_error
@@ -104,6 +106,11 @@ class DeadLetterProducer:
         self._app = config.app
         self._producer = clients.dead_letter_producer(config)
         self._partition_counts: dict[str, int] = {}
+        self._users = SharedClient(partial(close_producer, self._producer))
+
+    def close(self) -> None:
+        """Disconnect, as soon as no letter is being sent."""
+        self._users.close()
 
     def send(self, topic: str, message: Message, exc: Exception | None) -> str:
         """Publish a message and wait for the broker's acknowledgement, however long that takes.
@@ -115,10 +122,11 @@ class DeadLetterProducer:
             SafeRetryError: The message was rejected permanently.
         """
         headers = letter_headers(self._app, message, exc)
-        report = self._publish(topic, message, headers)
-        if isinstance(report, KafkaError) and report.code() == KafkaError._UNKNOWN_PARTITION:
-            self._partition_counts.pop(topic, None)  # the topic has been recreated
+        with self._users.using():
             report = self._publish(topic, message, headers)
+            if isinstance(report, KafkaError) and report.code() == KafkaError._UNKNOWN_PARTITION:
+                self._partition_counts.pop(topic, None)  # the topic has been recreated
+                report = self._publish(topic, message, headers)
         if isinstance(report, KafkaError):
             raise SafeRetryError(
                 f"{origin_of(message)} failed, and the dead-letter topic {topic!r} rejected it "

@@ -1,17 +1,26 @@
 """The lease that elects one relay for each app, in the collection `saferetry_relay`.
 
     {_id: <app>, kafka_id: <transactional ID and group>, owner: <random>, until: <server time>,
-     batch: {topic, topics, receipt, ids}}
+     term: <number>, batch: {topic, topics, receipt, ids, later_ids, doubted}}
 
 `batch` describes the last Kafka transaction that may have been started. Only the owner can replace
 it, so a successor knows exactly which messages are in doubt. Safety does not depend on `until`.
-`topic` is the first of `topics`. Release 0.3 knows only that field, which suffices for the receipt.
+`term` grows with each acquisition. `doubted` lists the topics whose held messages an abort may have
+undone. A batch without IDs has been dealt with.
+
+Earlier releases can take over at any time:
+
+- `topic` is the first of `topics`. Release 0.3 knows only that field, which suffices for a receipt.
+- Releases up to 0.5 send held messages again, and must then do so with all that follow them. So
+  such a batch has `later_ids` in place of `ids`, which they would delete.
+- They replace `batch` before each transaction. If it lacks `doubted`, they may have aborted one.
 """
 
 from __future__ import annotations
 
 import secrets
 import string
+from collections.abc import Iterable
 from dataclasses import dataclass
 from urllib.parse import quote
 
@@ -44,16 +53,26 @@ class Batch:
 
 @dataclass(frozen=True, slots=True)
 class Handover:
-    """What a relay inherits with the lease."""
+    """What a relay inherits with the lease.
+
+    Attributes:
+        doubted: None if it is unknown in which topics a transaction was aborted.
+    """
 
     kafka_id: str
     batch: Batch | None
+    doubted: list[str] | None
 
 
 class Lease:
-    """One relay's claim to an app's messages. Not thread-safe."""
+    """One relay's claim to an app's messages. Not thread-safe.
+
+    Attributes:
+        term: The number of its latest acquisition, which is above that of every earlier one.
+    """
 
     def __init__(self, store: OutboxStore) -> None:
+        self.term = 0
         self._app = store.app
         self._collection = store.client[store.database].get_collection(
             COLLECTION,
@@ -77,7 +96,10 @@ class Lease:
         is_free = {"$or": [{"$lte": ["$until", "$$NOW"]}, {"$eq": ["$owner", self._owner]}]}
         # The random part separates apps of one name that use different databases.
         new_kafka_id = f"saferetry-{self._app}-{secrets.token_hex(8)}"
+        # The time keeps the number growing if the document is deleted.
+        next_term = {"$max": [{"$add": ["$term", 1]}, {"$toLong": "$$NOW"}]}
         fields = {
+            "term": {"$cond": [is_free, next_term, "$term"]},
             "kafka_id": {"$ifNull": ["$kafka_id", new_kafka_id]},
             "owner": {"$cond": [is_free, owner, "$owner"]},
             "until": {"$cond": [is_free, _expiry(), "$until"]},
@@ -93,29 +115,36 @@ class Lease:
             return None
         self._owner = owner
         self._renewed_at = clock.monotonic()
+        self.term = document["term"]
         batch = None
-        if stored := document.get("batch"):
-            batch = Batch(stored.get("topics", [stored["topic"]]), stored["receipt"], stored["ids"])
+        if stored := document.get("batch", {}):
+            ids = stored["ids"] or stored.get("later_ids", [])
+            batch = Batch(stored.get("topics", [stored["topic"]]), stored["receipt"], ids)
         # librdkafka's transactions take only printable ASCII as the name of a group.
-        return Handover(quote(document["kafka_id"], safe=string.punctuation + " "), batch)
+        kafka_id = quote(document["kafka_id"], safe=string.punctuation + " ")
+        return Handover(kafka_id, batch, stored.get("doubted"))
 
     def renew(self) -> Steps[None]:
         """Extend the lease, or raise `LeaseLostError`."""
         yield from self._update({"until": _expiry()})
 
-    def record(self, batch: Batch) -> Steps[None]:
+    def record(
+        self, batch: Batch, doubted: Iterable[str] = (), *, follows_held: bool = False
+    ) -> Steps[None]:
         """Announce a Kafka transaction and extend the lease, or raise `LeaseLostError`."""
         stored = {
             "topic": batch.topics[0],
             "topics": batch.topics,
             "receipt": batch.receipt,
-            "ids": batch.ids,
+            "ids": [] if follows_held else batch.ids,
+            "later_ids": batch.ids if follows_held else [],
+            "doubted": sorted(doubted),
         }
         yield from self._update({"batch": {"$literal": stored}, "until": _expiry()})
 
-    def forget_batch(self) -> Steps[None]:
-        """Note that the announced transaction will never commit, or raise `LeaseLostError`."""
-        yield from self._update({"batch": "$$REMOVE", "until": _expiry()})
+    def forget_batch(self, doubted: Iterable[str] = ()) -> Steps[None]:
+        """Note that no successor needs to look for the last receipt, or raise `LeaseLostError`."""
+        yield from self.record(Batch([""], 0, []), doubted)
 
     def release(self) -> Steps[None]:
         """Let another relay take over at once, or raise `LeaseLostError`."""

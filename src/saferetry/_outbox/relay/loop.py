@@ -6,6 +6,7 @@ import contextlib
 import logging
 import threading
 from collections.abc import Iterator
+from functools import partial
 from typing import TypeVar
 
 from confluent_kafka import KafkaException
@@ -21,8 +22,14 @@ from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.errors import TokenUnavailableError
 from saferetry._outbox.relay.lease import Handover, Lease, LeaseLostError
 from saferetry._outbox.relay.pending import PendingMessages, TopicSchedule
-from saferetry._outbox.relay.producer import BatchRefusedError, TransactionalProducer
-from saferetry._outbox.relay.term import ProducerSpentError, Term
+from saferetry._outbox.relay.producer import (
+    BatchRefusedError,
+    ProducerSpentError,
+    TransactionalProducer,
+)
+from saferetry._outbox.relay.proof import Proof, Standstill
+from saferetry._outbox.relay.spans import Place
+from saferetry._outbox.relay.term import Term
 from saferetry._outbox.store import OutboxStore
 from saferetry._runtime.blocking import StepRunner
 from saferetry._runtime.retrying import StoppedError
@@ -36,6 +43,7 @@ _ACTIVE_POLL_INTERVAL = 0.1
 _STANDBY_POLL_INTERVAL = 1.0
 _MONGODB_TIMEOUT = 30.0
 _RELEASE_TIMEOUT = 2.0
+_SETTLE_TIMEOUT = 1.0  # for held messages, once the relay is to stop
 _PROBLEM_GRACE = 10.0
 _HANG_TIMEOUT = 300.0
 
@@ -77,6 +85,8 @@ class Relay:
         self._stopping = stopping
         self._lease = Lease(store)
         self._schedule = TopicSchedule()
+        self._standstills: dict[Place, Standstill] = {}
+        self._has_checked_index = False
         self._connection_errors: dict[int, str] = {}
 
     def run(self, reporter: StatusReporter) -> None:
@@ -103,10 +113,13 @@ class Relay:
     def _compete(self, reporter: StatusReporter) -> None:
         """Lead, if there are messages and no other relay does."""
         with self._session() as session:
-            pending = PendingMessages(self._store, session)
+            pending = PendingMessages(self._store, self._lease, session)
             if self._run(pending.topics()):
                 self._store.has_messages = True
                 self._run(self._store.prepare())
+                if not self._has_checked_index:
+                    self._run(self._store.add_held_index())
+                    self._has_checked_index = True
                 if handover := self._run(self._lease.acquire(session)):
                     with self._releasing_lease():
                         self._lead(handover, pending, reporter)
@@ -116,29 +129,41 @@ class Relay:
     def _lead(self, handover: Handover, pending: PendingMessages, reporter: StatusReporter) -> None:
         """Serve one term, which only an exception ends."""
 
-        def on_wait() -> None:
-            self._report(reporter, "Kafka does not answer")
+        def on_wait(cause: str) -> None:
+            self._report(reporter, cause)
             self._keep_lease(reporter)
 
         producer = TransactionalProducer(self._config, handover.kafka_id, on_wait)
         self._connection_errors = producer.connection_errors
         self.rejections = None  # MongoDB has granted the lease
         with contextlib.closing(producer):
-            term = Term(self._store.app, self._lease, pending, producer, self._run)
-            term.recover(handover.batch)
-            while True:
-                next_round = clock.monotonic() + _ACTIVE_POLL_INTERVAL
-                if not self._serve_topics(term, reporter):
-                    # Also after a small batch: a trickle must not cause a flood of transactions.
-                    self._stopping.wait(next_round - clock.monotonic())
-                self._keep_lease(reporter)
+            proof = Proof(self._lease, pending, producer.reader, self._run, self._standstills)
+            term = Term(self._store.app, self._lease, pending, producer, proof, self._run)
+            term.recover(handover)
+            try:
+                self._serve_rounds(term, reporter)
+            except StoppedError:
+                if not producer.is_in_transaction:  # whose abort would void any proof
+                    _settle_briefly(proof)
+                raise
+
+    def _serve_rounds(self, term: Term, reporter: StatusReporter) -> None:
+        while True:
+            next_round = clock.monotonic() + _ACTIVE_POLL_INTERVAL
+            if not self._serve_topics(term, reporter):
+                # Also after a small batch: a trickle must not cause a flood of transactions.
+                self._stopping.wait(next_round - clock.monotonic())
+            self._keep_lease(reporter)
 
     def _serve_topics(self, term: Term, reporter: StatusReporter) -> bool:
         """Send one batch of each topic, and return whether more are waiting."""
         term.producer.poll()
+        keep_lease = partial(self._keep_lease, reporter)
+        term.settle_held(keep_lease)
         has_more = False
-        for topics in self._schedule.due(self._run(term.pending.topics())):
-            has_more |= term.send(topics, lambda: self._keep_lease(reporter))
+        names = self._run(term.pending.topics())
+        for topics in self._schedule.due(name for name in names if name not in term.proof.doubted):
+            has_more |= term.send(topics, keep_lease)
         self._connection_errors.clear()
         reporter.resolve(_SUBJECT)
         return has_more
@@ -193,6 +218,16 @@ class Relay:
 
     def _run(self, steps: Steps[T]) -> T:
         return self._run_steps(_within(_MONGODB_TIMEOUT, steps))
+
+
+def _settle_briefly(proof: Proof) -> None:
+    """Try to leave nothing held, since a successor of an earlier release would send it again."""
+    until = clock.monotonic() + _SETTLE_TIMEOUT
+    while proof.topics and clock.monotonic() < until:
+        clock.sleep(_ACTIVE_POLL_INTERVAL)
+        proof.sweep(lambda: None)
+    if held := sum(map(proof.count, proof.topics)):
+        _log.warning("the relay leaves held messages in the outbox for its successor: %d", held)
 
 
 def _within(seconds: float, steps: Steps[T]) -> Steps[T]:

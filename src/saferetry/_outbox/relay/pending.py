@@ -1,35 +1,44 @@
-"""The messages that wait for the relay: reading them, deleting them, and which topic is next."""
+"""The relay's messages: reading, holding and deleting them, and which topic is next."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from bson import ObjectId
+from pymongo import UpdateMany
 from pymongo.read_concern import ReadConcern
 
 from saferetry import events
 from saferetry._base import backoff, clock
 from saferetry._base.steps import Steps
 from saferetry._driver.types import AnySession, Document, in_session
-from saferetry._outbox.store import OutboxStore
+from saferetry._outbox.relay.lease import Lease
+from saferetry._outbox.relay.spans import Place, Span
+from saferetry._outbox.store import IS_HELD, IS_UNSENT, OutboxStore
 
 _FIELDS = ("id", "key", "value", "headers")
 
 _MAX_BATCH_SIZE = 500  # of one topic
 _CREATION_GRACE = 5.0  # seconds in which a missing topic does not count as blocked
+_PAUSE_PER_HELD = 1e-5  # seconds; several times what MongoDB takes to skip a held message
 
 
 class PendingMessages:
-    """An app's unsent messages. Not thread-safe.
+    """An app's messages in the outbox. Not thread-safe.
+
+    A former relay may wake up and act on what it saw long ago. So no write here changes a message
+    that a later term has taken charge of.
 
     Args:
         store: The app's outbox.
+        lease: Tells the current term.
         session: Causally consistent, so that no read returns what a relay has deleted before.
     """
 
-    def __init__(self, store: OutboxStore, session: AnySession) -> None:
+    def __init__(self, store: OutboxStore, lease: Lease, session: AnySession) -> None:
+        self._lease = lease
         self._store = store
         self._app = store.app
         self._session = in_session(session)
@@ -43,26 +52,83 @@ class PendingMessages:
         with events.suppressed():  # apps that never publish poll too
             return (yield from self._store.topics(**self._session))
 
-    def oldest(self, topic: str, limit: int) -> Steps[list[Document]]:
+    def oldest(self, topic: str, limit: int, *, skip_held: bool = False) -> Steps[list[Document]]:
         """Return a topic's first messages in order, but no more than fit into one reply."""
-        cursor = self._snapshot.find({"app": self._app, "topic": topic}, _FIELDS, **self._session)
+        query = {"app": self._app, "topic": topic, **(IS_UNSENT if skip_held else {})}
+        cursor = self._snapshot.find(query, _FIELDS, **self._session)
         messages: list[Document] = yield cursor.sort("ts").limit(-limit).batch_size(limit).to_list
         return messages
 
-    def contains_any(self, ids: list[ObjectId]) -> Steps[bool]:
-        """Return whether any of these messages is still in the outbox."""
-        query = {"_id": {"$in": ids}}
-        found = yield lambda: self._collection.find_one(query, ["_id"], **self._session)
-        return found is not None
+    def take_charge(self, ids: list[ObjectId]) -> Steps[bool]:
+        """Shield messages from former relays, and return whether any is still in the outbox."""
+        query, update = {"_id": {"$in": ids}}, {"$max": {"term": self._lease.term}}
+        result = yield lambda: self._collection.update_many(query, update, **self._session)
+        return bool(result.matched_count)
 
     def delete(self, ids: list[ObjectId]) -> Steps[None]:
-        """Remove messages that Kafka has committed."""
-        yield lambda: self._collection.delete_many({"_id": {"$in": ids}}, **self._session)
+        """Remove messages that have arrived."""
+        query = self._ours({"_id": {"$in": ids}})
+        yield lambda: self._collection.delete_many(query, **self._session)
+
+    def hold(self, spans: Mapping[Span, list[ObjectId]]) -> Steps[None]:
+        """Note where Kafka has put committed messages that readers cannot see yet."""
+        updates = []
+        for span, ids in spans.items():
+            held = {"partition": span.place.partition, "first": span.first, "last": span.last}
+            update = {"$set": {"held": held, "term": self._lease.term}, "$unset": {"error": ""}}
+            updates.append(UpdateMany(self._ours({"_id": {"$in": ids}}), update))
+        yield lambda: self._collection.bulk_write(updates, ordered=False, **self._session)
+
+    def held(self) -> Steps[list[Span]]:
+        """Return where the held messages are."""
+        pipeline: list[Document] = [
+            {"$match": {"app": self._app, **IS_HELD}},
+            {"$group": {"_id": ["$topic", "$held"], "size": {"$sum": 1}}},
+        ]
+        cursor = yield lambda: self._collection.aggregate(pipeline, **self._session)
+        groups = [(*group["_id"], group["size"]) for group in (yield cursor.to_list)]
+        return [
+            Span(Place(topic, held["partition"]), held["first"], held["last"], size)
+            for topic, held, size in groups
+        ]
+
+    def last_held(self, place: Place) -> Steps[Document | None]:
+        """Return the latest of a partition's held messages."""
+        query = {"app": self._app, **_in(place), **IS_HELD}
+        cursor = self._collection.find(query, _FIELDS, **self._session)
+        messages = yield cursor.sort([("held.last", -1), ("ts", -1)]).limit(1).to_list
+        return messages[0] if messages else None
+
+    def delete_held(self, through: Span) -> Steps[None]:
+        """Remove a partition's held messages up to the end of a span."""
+        offsets = {"$gte": 0, "$lte": through.last}
+        query = self._ours({"app": self._app, **_in(through.place), "held.last": offsets})
+        yield lambda: self._collection.delete_many(query, **self._session)
+
+    def release(self, since: Span) -> Steps[None]:
+        """Return a partition's held messages to their place in the queue, from a span onwards."""
+        yield from self._release({**_in(since.place), "held.last": {"$gte": since.first}})
+
+    def release_all(self) -> Steps[None]:
+        """Return all held messages to their place in the queue."""
+        yield from self._release(IS_HELD)
+
+    def _release(self, held: Document) -> Steps[None]:
+        query = self._ours({"app": self._app, **held})
+        update = {"$set": {"term": self._lease.term}, "$unset": {"held": ""}}
+        yield lambda: self._collection.update_many(query, update, **self._session)
+
+    def _ours(self, query: Document) -> Document:
+        return {**query, "term": {"$not": {"$gt": self._lease.term}}}
 
     def mark(self, message_id: ObjectId, error: str) -> Steps[None]:
         """Store the name of the error with which a message holds up its topic."""
         update = {"$set": {"error": error}}
         yield lambda: self._collection.update_one({"_id": message_id}, update, **self._session)
+
+
+def _in(place: Place) -> Document:
+    return {"topic": place.topic, "held.partition": place.partition}
 
 
 @dataclass(slots=True)
@@ -96,6 +162,10 @@ class TopicState:
         self.batch_size = min(2 * self.batch_size, _MAX_BATCH_SIZE)
         self.blocked_since = self.missing_since = None
         self.is_suspect = False
+
+    def on_idle(self, held: int) -> None:
+        """Poll less often the more held messages each read has to skip."""
+        self.retry_at = clock.monotonic() + held * _PAUSE_PER_HELD
 
     def on_refusal(self) -> None:
         """Start again with one message, since Kafka does not say which one it has refused."""

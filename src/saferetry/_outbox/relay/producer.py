@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
@@ -18,9 +19,12 @@ from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 from saferetry._base import backoff, clock
 from saferetry._driver.types import Document
 from saferetry._kafka import clients
+from saferetry._kafka.closing import CLOSE_TIMEOUT, SharedClient, close_aside, close_producer
 from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.errors import is_transient_kafka_error
 from saferetry._outbox.messages import ID_HEADER
+from saferetry._outbox.relay.reader import Reader
+from saferetry._outbox.relay.spans import Layout, Place, Span, layout_in, receipts_for, width_in
 from saferetry._runtime.green_threads import call_blocking
 from saferetry._runtime.retrying import retry
 
@@ -32,6 +36,10 @@ _OFFSETS_TIMEOUT = 5.0  # this call cannot be resumed, so it must end within the
 _OFFSETS_PATIENCE = _OFFSETS_TIMEOUT + _WAIT_SLICE  # librdkafka's own error says more
 _REQUEST_TIMEOUT = 20.0
 _SHORTEST_RESEND = 0.8 * clients.RELAY_RETRY_BACKOFF_MS / 1000  # librdkafka's jitter is 20 %
+
+_ANY_PARTITION = -1
+_TRANSACTION_COORDINATOR = "the coordinator of the relay's transactions"
+_GROUP_COORDINATOR = "the coordinator of the relay's group"
 
 # Errors that concern one topic or message, and not the producer.
 _REFUSALS = frozenset(
@@ -66,6 +74,10 @@ class BatchRefusedError(Exception):
         self.topics = topics
 
 
+class ProducerSpentError(Exception):
+    """Nothing has failed, but the next batch needs a new producer epoch."""
+
+
 class _Failure(NamedTuple):
     error: KafkaError
     topic: str | None = None
@@ -79,10 +91,13 @@ class TransactionalProducer:
     Args:
         config: The user's Kafka settings.
         kafka_id: The transactional ID, and the group that holds the receipts.
-        on_wait: Called every few seconds while Kafka does not answer. It may raise to give up.
+        on_wait: Called every few seconds while a request waits, with the cause. It may raise to
+            give up.
 
     Attributes:
+        reader: Shares the producer's life.
         connection_errors: librdkafka's latest description of each kind of connection error.
+        is_in_transaction: Whether it has begun one that may not have been committed.
         is_spent: Whether a copy of its last commit request may still reach Kafka. That request
             names only the epoch, and so would commit a part of the next transaction (KIP-890).
 
@@ -90,76 +105,77 @@ class TransactionalProducer:
         ConfigurationError: A setting is invalid.
     """
 
-    def __init__(self, config: KafkaConfig, kafka_id: str, on_wait: Callable[[], None]) -> None:
-        # The callbacks must not refer to `self`: the cycle would keep the connections open.
-        delivery_errors: list[_Failure] = []
-        connection_errors: dict[int, str] = {}
-
-        def on_delivery(error: KafkaError | None, message: Message) -> None:
-            if error is not None:
-                delivery_errors.append(_Failure(error, message.topic()))
-
-        def on_error(error: KafkaError) -> None:
-            connection_errors[error.code()] = error.str()
-
-        # A new client waits for its first OAuth token.
-        self._producer = call_blocking(
-            clients.relay_producer, config, kafka_id, on_error, on_delivery
-        )
-        self._reader = call_blocking(clients.receipt_reader, config, kafka_id, on_error)
-        self.connection_errors = connection_errors
+    def __init__(self, config: KafkaConfig, kafka_id: str, on_wait: Callable[[str], None]) -> None:
+        self.connection_errors: dict[int, str] = {}
         self.is_spent = False
-        self._delivery_errors = delivery_errors
-        self._group = self._reader.consumer_group_metadata()
         self._on_wait = on_wait
+        self._delivery_errors: list[_Failure] = []
+        self._deliveries: dict[tuple[str, int | None], dict[int, int]] = {}  # offsets by index
         self._known_topics: set[str] = set()
-        self._is_in_transaction = False
+        self.is_in_transaction = False
+        # A new client waits for its first OAuth token.
+        self._producer = call_blocking(clients.relay_producer, config, kafka_id, self._on_error)
+        self._users = SharedClient(partial(call_blocking, close_producer, self._producer))
+        try:
+            self.reader = Reader(config, kafka_id, self._on_error)
+        except BaseException:
+            self._users.close()
+            raise
 
     def fence_predecessors(self) -> None:
         """Shut out all earlier producers, and wait until their transaction is decided."""
-        self._wait_for(self._init_transactions)
+        self._wait_for(self._producer.init_transactions, _TRANSACTION_COORDINATOR)
 
-    def last_receipt(self, topic: str) -> int:
-        """Return the receipt of the topic's last committed batch; negative if there is none."""
+    def find_commit(self, topics: Sequence[str], receipt: int) -> Layout | bool:
+        """Return the layout of the batch with this receipt, or False if it was not committed.
 
-        def read(timeout: float) -> int:
-            [partition] = self._reader.committed([TopicPartition(topic, 0)], timeout)
-            if partition.error is not None:
-                raise KafkaException(partition.error)
-            return partition.offset
+        True stands for a commit of an earlier release, which has recorded no layout.
 
-        return self._wait_for(read)
+        Raises:
+            ProducerSpentError: The receipt has missed its marker, which `close` makes up for.
+        """
+
+        def matching(places: list[Place]) -> list[TopicPartition]:
+            return [each for each in self._read_receipts(places) if each.offset == receipt]
+
+        found = matching([Place(topic, 0) for topic in topics])
+        if not any(each.metadata for each in found):
+            return bool(found)
+        places = [Place(each.topic, number) for each in found for number in range(width_in(each))]
+        return layout_in(matching(places))
 
     def topic_error(self, topic: str) -> str | None:
         """Return the error's name if a topic is missing or hidden, which `send` would wait out."""
         if topic not in self._known_topics:
-            metadata = self._wait_for(lambda timeout: self._producer.list_topics(topic, timeout))
+            metadata = self._wait_for(partial(self._producer.list_topics, topic), "a broker")
             if (error := metadata.topics[topic].error) is not None:
                 return str(error.name())
             self._known_topics.add(topic)
         return None
 
-    def send(self, batches: Mapping[str, Sequence[Document]], receipt: int) -> None:
-        """Commit the messages of these topics together with their receipt.
+    def send(self, batches: Mapping[str, Sequence[Document]], receipt: int) -> Layout:
+        """Commit the messages of these topics with their receipt, and return where they are.
 
         Raises:
             BatchRefusedError: Nothing was committed. After any other error, that is unknown.
         """
-        self._producer.begin_transaction()
-        self._is_in_transaction = True
+        self._begin()
+        index = 0
         for topic, messages in batches.items():
-            self._produce(topic, messages)
-        self._wait_for(self._flush)
+            self._produce(topic, messages, index)
+            index += len(messages)
+        self._await_deliveries(batches)
+        layout = self._layout()
         failures = list(self._delivery_errors)
         try:
             # Also after a failed delivery: only a transactional call reports the original cause.
-            self._add_receipt([TopicPartition(topic, 0, receipt) for topic in batches])
+            self._add_receipt(receipts_for(batches, receipt, layout))
         except KafkaException as exc:
             failures.insert(0, _Failure(exc.args[0]))
         except TimeoutError:
             # Never a refusal: the next term must look for this receipt, and so wait for the
             # coordinator, instead of leaving one more call behind.
-            reason = "Kafka has not taken the receipt"
+            reason = self.reader.explain_silence(_GROUP_COORDINATOR)
             raise KafkaException(KafkaError(KafkaError._TIMED_OUT, reason)) from None
         if refusals := [each for each in failures if each.error.code() in _REFUSALS]:
             topics = {each.topic for each in refusals if each.topic is not None}
@@ -167,15 +183,58 @@ class TransactionalProducer:
         if failures:
             raise KafkaException(failures[0].error)
         self._commit()
+        return layout
+
+    def prepare_abort(self, messages: Mapping[Place, Document]) -> None:
+        """Open a transaction in these partitions, so that `close` writes a marker to each."""
+        self._begin()
+        for place, message in messages.items():
+            self._produce(place.topic, [message], 0, place.partition)
+        self._await_deliveries({place.topic for place in messages})
 
     def poll(self) -> None:
         """Run the clients' callbacks, which report errors and refresh OAuth tokens."""
         self._producer.poll(0)
-        self._reader.poll(0)
+        self.reader.poll()
 
     def close(self) -> None:
         """Disconnect. If an open transaction cannot be aborted now, the successor ends it."""
-        call_blocking(self._disconnect)
+        try:
+            if self.is_in_transaction:
+                with contextlib.suppress(KafkaException, SystemError):
+                    call_blocking(self._producer.abort_transaction, _WAIT_SLICE)
+        finally:
+            closing_reader = close_aside(partial(call_blocking, self.reader.close))
+            self._users.close()
+            closing_reader.join(CLOSE_TIMEOUT)
+
+    def _read_receipts(self, places: list[Place]) -> list[TopicPartition]:
+        """Return the receipts. With the predecessors fenced, one that is open lacks its marker."""
+        has_coordinator = False
+
+        def check_marker() -> None:
+            nonlocal has_coordinator
+            if has_coordinator:  # as it had before this attempt, which has failed nevertheless
+                self._begin()
+                with contextlib.suppress(TimeoutError):
+                    self._add_receipt([TopicPartition(*places[0], 0)])
+                raise ProducerSpentError
+            has_coordinator = self.reader.has_coordinator(places[0])
+
+        read = partial(self.reader.receipts, places)
+        return self._wait_for(read, _GROUP_COORDINATOR, on_failure=check_marker)
+
+    def _begin(self) -> None:
+        self._producer.begin_transaction()
+        self.is_in_transaction = True
+        self._deliveries.clear()
+
+    def _layout(self) -> Layout:
+        layout = {}
+        for (topic, partition), offsets in self._deliveries.items():
+            first, last = min(offsets.values()), max(offsets.values())
+            layout[Span(Place(topic, partition or 0), first, last, len(offsets))] = list(offsets)
+        return layout
 
     def _add_receipt(self, offsets: list[TopicPartition]) -> None:
         """Add offsets to the transaction, or raise `TimeoutError` and leave the call behind.
@@ -188,7 +247,8 @@ class TransactionalProducer:
 
         def report_outcome() -> None:
             try:
-                call_blocking(self._send_offsets, offsets)
+                with self._users.using():
+                    call_blocking(self._send_offsets, offsets)
             except BaseException as exc:  # noqa: BLE001 - raised in the relay's thread
                 outcome.set_exception(exc)
             else:
@@ -203,51 +263,68 @@ class TransactionalProducer:
         It reports no resend, and not every lost connection. But it pauses before each resend.
         """
         started = clock.monotonic()
-        self._wait_for(self._commit_transaction)
-        self._is_in_transaction = False
+        self._wait_for(self._producer.commit_transaction, _TRANSACTION_COORDINATOR)
+        self.is_in_transaction = False
         self.is_spent = clock.monotonic() - started >= _SHORTEST_RESEND
 
-    def _disconnect(self) -> None:
-        if self._is_in_transaction:
-            with contextlib.suppress(KafkaException, SystemError):
-                self._producer.abort_transaction(_WAIT_SLICE)
-        del self._producer
-        self._reader.close()
-
-    def _produce(self, topic: str, messages: Sequence[Document]) -> None:
-        """Queue the messages. What the client refuses counts as a failed delivery."""
+    def _produce(
+        self, topic: str, messages: Sequence[Document], start: int, partition: int = _ANY_PARTITION
+    ) -> None:
+        """Queue messages, whose indexes begin at `start`. A refusal counts as a failed delivery."""
+        produce, on_delivery = self._producer.produce, self._on_delivery
         try:
-            for message in messages:
+            for index, message in enumerate(messages, start):
                 headers = [*map(tuple, message["headers"]), (ID_HEADER, message["id"])]
-                self._producer.produce(topic, message["value"], message["key"], headers=headers)
+                report = partial(on_delivery, topic, index)
+                produce(topic, message["value"], message["key"], partition, report, headers=headers)
         except KafkaException as exc:
             self._delivery_errors.append(_Failure(exc.args[0], topic))
         except (KeyError, TypeError, ValueError) as exc:  # the document was edited
             raise BatchRefusedError(type(exc).__name__, {topic}) from None
 
-    def _init_transactions(self, timeout: float) -> None:
-        self._producer.init_transactions(timeout)
+    def _on_delivery(
+        self, topic: str, index: int, error: KafkaError | None, message: Message
+    ) -> None:
+        if error is None and (offset := message.offset()) is not None and offset >= 0:
+            self._deliveries.setdefault((topic, message.partition()), {})[index] = offset
+        else:  # without its offset, nothing could prove that it has arrived
+            error = error or KafkaError(KafkaError._NO_OFFSET)
+            self._delivery_errors.append(_Failure(error, topic))
+
+    def _on_error(self, error: KafkaError) -> None:
+        self.connection_errors[error.code()] = error.str()
 
     def _send_offsets(self, offsets: list[TopicPartition]) -> None:
-        self._producer.send_offsets_to_transaction(offsets, self._group, _OFFSETS_TIMEOUT)
+        self._producer.send_offsets_to_transaction(offsets, self.reader.group, _OFFSETS_TIMEOUT)
 
-    def _commit_transaction(self, timeout: float) -> None:
-        self._producer.commit_transaction(timeout)
+    def _await_deliveries(self, topics: Collection[str]) -> None:
+        def flush(timeout: float) -> None:
+            if self._producer.flush(timeout) and not self._delivery_errors:
+                raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
 
-    def _flush(self, timeout: float) -> None:
-        if self._producer.flush(timeout) and not self._delivery_errors:
-            raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
+        awaited = f"a partition's leader, its replicas or {_TRANSACTION_COORDINATOR}"
+        self._wait_for(flush, awaited, topics)
 
-    def _wait_for(self, request: Callable[[float], T]) -> T:
+    def _wait_for(
+        self,
+        request: Callable[[float], T],
+        awaited: str,
+        topics: Collection[str] = (),
+        on_failure: Callable[[], None] = lambda: None,
+    ) -> T:
         """Repeat a call with a short timeout, so that the relay can renew its lease or stop.
 
-        `request` must not be a method of the confluent-kafka producer itself. That would keep its
-        connections open after `close`, until the garbage collector frees a failed attempt.
+        Args:
+            request: Takes the timeout.
+            awaited: Who should answer it.
+            topics: Those whose leaders it needs.
+            on_failure: Called before each further attempt. It may raise to give up.
         """
 
         def before_wait() -> None:
             self.poll()
-            self._on_wait()
+            self._on_wait(self.reader.explain_silence(awaited, topics))
+            on_failure()
 
         return retry(
             lambda: call_blocking(request, _WAIT_SLICE),
@@ -272,4 +349,4 @@ def check_settings(config: KafkaConfig) -> None:
     offline = {**config.settings, "bootstrap.servers": "", "metadata.broker.list": ""}
     if callable(offline.get("oauth_cb")):  # an outage of the token service is no wrong setting
         offline["oauth_cb"] = lambda _config: ("unused", clock.since_epoch() + _REQUEST_TIMEOUT)
-    TransactionalProducer(KafkaConfig(config.app, offline), "check", on_wait=lambda: None).close()
+    TransactionalProducer(KafkaConfig(config.app, offline), "check", on_wait=lambda _: None).close()

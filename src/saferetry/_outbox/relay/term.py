@@ -2,9 +2,10 @@
 
 1. Take the lease, and with it the last recorded batch. No predecessor can record another.
 2. Fence the predecessors in Kafka. That batch is now committed or aborted for good.
-3. If Kafka has its receipt, delete its messages.
-4. Repeat: read a batch, record it in the lease, commit it with its receipt, and delete it.
-   A batch has the oldest messages of one or more topics.
+3. Take charge of its messages. If Kafka has its receipt, finish it. If not, doubt what is held.
+4. Repeat: read a batch, record it in the lease, commit it with its receipt, and finish it.
+   A batch has the oldest messages of one or more topics. `proof` finishes it, by deleting or
+   holding its messages.
 
 Any error ends the term, so there is only one way to recover: the next term's first three steps.
 So does a commit that may have been sent twice, whose late copy the next term's step 2 fences.
@@ -20,9 +21,14 @@ import bson
 
 from saferetry import events
 from saferetry._driver.types import Document
-from saferetry._outbox.relay.lease import Batch, Lease
+from saferetry._outbox.relay.lease import Batch, Handover, Lease
 from saferetry._outbox.relay.pending import PendingMessages, TopicState
-from saferetry._outbox.relay.producer import BatchRefusedError, TransactionalProducer
+from saferetry._outbox.relay.producer import (
+    BatchRefusedError,
+    ProducerSpentError,
+    TransactionalProducer,
+)
+from saferetry._outbox.relay.proof import Proof
 from saferetry._outbox.store import COLLECTION
 from saferetry._runtime.blocking import StepRunner
 from saferetry._values.serialization import VERBATIM_CODEC
@@ -37,10 +43,6 @@ _NOT_CREATED_YET = ("UNKNOWN_TOPIC_OR_PART", "LEADER_NOT_AVAILABLE")
 _Part = tuple[TopicState, list[Document]]
 
 
-class ProducerSpentError(Exception):
-    """A batch has been delivered, but the next one needs a new producer epoch."""
-
-
 @dataclass(frozen=True, slots=True)
 class Term:
     """The work under one acquisition of the lease, with one producer and one MongoDB session."""
@@ -49,16 +51,41 @@ class Term:
     lease: Lease
     pending: PendingMessages
     producer: TransactionalProducer
+    proof: Proof
     run_steps: StepRunner
 
-    def recover(self, batch: Batch | None) -> None:
-        """Fence all predecessors, and delete the last one's batch if it was committed."""
+    def recover(self, handover: Handover) -> None:
+        """Fence all predecessors, and finish the last one's batch if it was committed."""
         self.producer.fence_predecessors()
-        # A finished batch needs no receipt, and its topic may no longer be accessible.
-        if batch is None or not self.run_steps(self.pending.contains_any(batch.ids)):
+        batch = handover.batch
+        is_unfinished = bool(
+            batch and batch.ids and self.run_steps(self.pending.take_charge(batch.ids))
+        )
+        self.proof.inherit(handover.doubted)
+        if batch is None or not batch.ids:
             return
-        if any(self.producer.last_receipt(topic) == batch.receipt for topic in batch.topics):
+        # A finished batch needs no receipt, and its topic may no longer be accessible.
+        commit = is_unfinished and self.producer.find_commit(batch.topics, batch.receipt)
+        if commit is False:
+            self.proof.doubt(batch.topics)
+        elif commit is True:
             self.run_steps(self.pending.delete(batch.ids))
+        else:
+            self.proof.finish(batch, commit)
+        self._forget_batch()
+
+    def settle_held(self, keep_lease: Callable[[], None]) -> None:
+        """Delete or release the held messages whose fate is known, and force missing markers.
+
+        Raises:
+            ProducerSpentError: The term must end, which aborts a transaction on purpose.
+        """
+        if not (messages := self.proof.sweep(keep_lease)):
+            return
+        self.proof.doubt(place.topic for place in messages)
+        self._forget_batch()
+        self.producer.prepare_abort(messages)
+        raise ProducerSpentError
 
     def send(self, topics: Sequence[TopicState], keep_lease: Callable[[], None]) -> bool:
         """Move the topics' oldest messages to Kafka, in as few transactions as their size allows.
@@ -94,9 +121,17 @@ class Term:
 
     def _read(self, topic: TopicState) -> list[Document]:
         """Return a topic's next messages, or none if Kafka is known not to take them."""
+        was_suspect = topic.is_suspect
         topic.on_attempt()
-        messages = self.run_steps(self.pending.oldest(topic.name, topic.batch_size))
-        error = self.producer.topic_error(topic.name) if messages else None
+        held = self.proof.count(topic.name)
+        read = self.pending.oldest(topic.name, topic.batch_size, skip_held=held > 0)
+        messages = self.run_steps(read)
+        if len(messages) < topic.batch_size:
+            topic.on_idle(held)
+        if not messages:
+            topic.is_suspect = was_suspect
+            return []
+        error = self.producer.topic_error(topic.name)
         if error is None:
             return messages
         if not (error in _NOT_CREATED_YET and topic.await_creation()):
@@ -108,18 +143,25 @@ class Term:
         batches = {topic.name: messages for topic, messages in parts}
         ids = [message["_id"] for messages in batches.values() for message in messages]
         batch = Batch(list(batches), secrets.randbits(_RECEIPT_BITS), ids)
-        self.run_steps(self.lease.record(batch))
+        follows_held = not self.proof.topics.isdisjoint(batches)
+        self.run_steps(self.lease.record(batch, self.proof.doubted, follows_held=follows_held))
         try:
-            self.producer.send(batches, batch.receipt)
+            layout = self.producer.send(batches, batch.receipt)
         except BatchRefusedError as exc:
-            self.run_steps(self.lease.forget_batch())
+            self.proof.doubt(batches)
+            self._forget_batch()
             self._on_refusal(parts, exc)
             raise
-        self.run_steps(self.pending.delete(ids))
+        self.proof.finish(batch, layout)
+        if not self.proof.topics.isdisjoint(batches):  # which no successor need doubt
+            self._forget_batch()
         for topic, _ in parts:
             topic.on_success()
         if self.producer.is_spent:
             raise ProducerSpentError
+
+    def _forget_batch(self) -> None:
+        self.run_steps(self.lease.forget_batch(self.proof.doubted))
 
     def _on_refusal(self, parts: Sequence[_Part], refusal: BatchRefusedError) -> None:
         """Narrow down the cause. A topic is blocked once a message of it is refused by itself."""

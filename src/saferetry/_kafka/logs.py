@@ -1,0 +1,33 @@
+"""Keeps librdkafka from logging each failed attempt to reconnect."""
+
+from __future__ import annotations
+
+import logging
+import math
+
+from saferetry._base import clock
+
+_INTERVAL = 60.0  # seconds
+
+
+class _RepeatFilter(logging.Filter):
+    """Passes one warning or error of each kind in an interval, for all clients together."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._passed_at: dict[object, float] = {}
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if record.levelno < logging.WARNING or not isinstance(record.args, tuple):
+            return True
+        # confluent-kafka passes the kind first, such as FAIL, and then the client and the text.
+        kind = str(record.args[0]) if record.args else record.msg
+        now = clock.monotonic()
+        if now - self._passed_at.get(kind, -math.inf) < _INTERVAL:
+            return False
+        self._passed_at[kind] = now
+        return True
+
+
+librdkafka_log = logging.getLogger("librdkafka")
+librdkafka_log.addFilter(_RepeatFilter())

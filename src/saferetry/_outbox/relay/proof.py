@@ -1,0 +1,254 @@
+"""Keeps each committed message in the outbox until a `read_committed` reader could see it.
+
+Kafka acknowledges a commit before it writes the marker to each partition, and 4.3 and 4.4 skip a
+partition that has no leader (KAFKA-20734). The producer's next marker there then decides, and an
+abort discards the acknowledged messages too. Hence three rules:
+
+1. While the relay has aborted nothing in a topic, a last stable offset beyond a message proves its
+   commit. The relay deletes such messages, *holds* the others, and goes on.
+2. After an abort, the topic's held messages are *doubted*. The topic waits until a fetch has shown
+   which of them are lost, and those return to their place in the queue. A fetch is not the first
+   choice, because it takes a message that compaction or retention has removed for a lost one.
+3. If a last stable offset stays at a held message, the relay aborts a transaction there on purpose,
+   which writes the missing marker. Rule 2 then applies.
+
+A partition's messages are deleted from the first onwards, and returned from the last backwards. So
+whatever is sent again is the end of what was sent before, and each key ends with its latest value.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+from saferetry._base import clock
+from saferetry._driver.types import Document
+from saferetry._outbox.relay.lease import Batch, Lease
+from saferetry._outbox.relay.pending import PendingMessages
+from saferetry._outbox.relay.reader import Reader
+from saferetry._outbox.relay.spans import Layout, Place, Span
+from saferetry._runtime.blocking import StepRunner
+
+# All durations are in seconds.
+_MARKER_PAUSES = (0.0, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128)
+_SWEEP_INTERVAL = 0.1
+_UNANSWERED_INTERVAL = 2.0
+# For how long a partition may stand still:
+_MARKER_PATIENCE = 2.0  # at a held message, until the relay forces a marker
+_ROUTINE_PATIENCE = 30.0  # anywhere, until it warns, and forces a marker for doubted messages
+_LAST_PATIENCE = 960.0  # until it sends again; above Kafka's `transaction.max.timeout.ms`
+
+_log = logging.getLogger("saferetry")
+
+
+@dataclass(slots=True)
+class Standstill:
+    """A partition in which neither Kafka nor the relay has moved on. It outlasts a term.
+
+    Attributes:
+        state: The last stable offset, if Kafka has told it, and that of the last held message.
+        since: When that was first seen, by `clock.monotonic`.
+        forced_after: The seconds from then until the latest forced marker.
+        checked_after: The seconds from then until the latest check that the log still exists.
+    """
+
+    state: tuple[int | None, int]
+    since: float
+    forced_after: float = 0.0
+    checked_after: float = 0.0
+
+
+class Proof:
+    """One term's account of the held messages. Not thread-safe.
+
+    Attributes:
+        doubted: The topics to which nothing may be sent, since it could overtake lost messages.
+    """
+
+    def __init__(
+        self,
+        lease: Lease,
+        pending: PendingMessages,
+        reader: Reader,
+        run_steps: StepRunner,
+        standstills: dict[Place, Standstill],
+    ) -> None:
+        self.doubted: set[str] = set()
+        self._lease = lease
+        self._pending = pending
+        self._reader = reader
+        self._run = run_steps
+        self._standstills = standstills
+        self._held: dict[str, dict[Place, list[Span]]] = {}  # by topic, in the order of each log
+        self._sweep_at: dict[str, float] = {}
+
+    @property
+    def topics(self) -> set[str]:
+        """The topics that have held messages."""
+        return set(self._held)
+
+    def count(self, topic: str) -> int:
+        """Return how many of a topic's messages are held."""
+        return sum(span.size for spans in self._held.get(topic, {}).values() for span in spans)
+
+    def inherit(self, doubted: Iterable[str] | None) -> None:
+        """Take over the held messages, or release them all if their history is unknown."""
+        if doubted is None:
+            self._run(self._pending.release_all())
+            return
+        for span in sorted(self._run(self._pending.held())):
+            self._spans_in(span.place, create=True).append(span)
+        self.doubt(doubted)
+
+    def doubt(self, topics: Iterable[str]) -> None:
+        """Note that a transaction in these topics is aborted. The lease must record that next."""
+        self.doubted |= self._held.keys() & topics
+
+    def finish(self, batch: Batch, layout: Layout) -> None:
+        """Delete a committed batch's messages as far as they are stable, and hold the others."""
+        queued = [span for span in layout if self._spans_in(span.place)]
+        unproven = {*queued, *self._await_markers([span for span in layout if span not in queued])}
+        ids = {span: [batch.ids[index] for index in layout[span]] for span in layout}
+        if unproven:
+            self._run(self._pending.hold({span: ids.pop(span) for span in unproven}))
+            for span in unproven:
+                self._add(span)
+        if ids:
+            if self._lease.needs_renewal:  # a successor of an earlier release claims no messages
+                self._run(self._lease.renew())
+            self._run(self._pending.delete([each for some in ids.values() for each in some]))
+
+    def sweep(self, keep_lease: Callable[[], None]) -> dict[Place, Document]:
+        """Delete the held messages that have arrived, and return the lost ones to their queues.
+
+        Args:
+            keep_lease: Called between requests to Kafka. It may raise to give up.
+
+        Returns:
+            The partitions in which to force a marker, each with the message to abort there. That is
+            its last one, which does no harm even if Kafka skips this marker as well.
+        """
+        stuck = {}
+        for topic, partitions in list(self._held.items()):
+            if clock.monotonic() < self._sweep_at.get(topic, 0.0):
+                continue
+            keep_lease()
+            offsets = self._reader.stable_offsets(partitions)
+            pause = _SWEEP_INTERVAL if len(offsets) == len(partitions) else _UNANSWERED_INTERVAL
+            if topic in self.doubted:
+                self._resolve_doubts(offsets, keep_lease)
+            else:
+                self._delete_stable(offsets)
+            for place, spans in list(partitions.items()):
+                keep_lease()
+                if not self._lacks_marker(spans, offsets.get(place)):
+                    continue
+                if message := self._run(self._pending.last_held(place)):
+                    stuck[place] = message
+                else:  # someone has given them up
+                    self._keep(place, [])
+            self._sweep_at[topic] = clock.monotonic() + pause
+        return stuck
+
+    def _await_markers(self, spans: list[Span]) -> list[Span]:
+        """Give Kafka a moment to write a commit's markers, and return the spans still unstable."""
+        for pause in _MARKER_PAUSES if spans else ():
+            clock.sleep(pause)
+            offsets = self._reader.stable_offsets([span.place for span in spans])
+            is_answered = len(offsets) == len(spans)
+            spans = [span for span in spans if offsets.get(span.place, 0) <= span.last]
+            # Any other offset waits for another producer.
+            if not is_answered or all(offsets[span.place] != span.first for span in spans):
+                break
+        return spans
+
+    def _delete_stable(self, offsets: dict[Place, int]) -> None:
+        passed = [place for place, end in offsets.items() if self._spans_in(place)[0].last < end]
+        if passed:
+            self._run(self._lease.renew())  # so no successor's abort has moved those offsets
+        for place in passed:
+            self._delete([span for span in self._spans_in(place) if span.last < offsets[place]])
+
+    def _resolve_doubts(self, offsets: dict[Place, int], keep_lease: Callable[[], None]) -> None:
+        """Look for the last span of each partition, until one is found or none is left.
+
+        An abort undoes everything since the last marker, so a visible span proves the earlier ones.
+        """
+        for place, end in offsets.items():
+            while (spans := self._spans_in(place)) and spans[-1].last < end:
+                keep_lease()
+                is_visible = self._reader.is_visible(spans[-1])
+                if is_visible is None:
+                    break
+                if is_visible:
+                    self._delete(spans)
+                else:
+                    self._release(spans[-1:], "Kafka does not show them after an abort")
+
+    def _lacks_marker(self, spans: list[Span], stable: int | None) -> bool:
+        """Deal with a partition that stands still, and return whether to force a marker in it."""
+        place, now = spans[0].place, clock.monotonic()
+        state = (None if stable is None else min(stable, spans[-1].last + 1), spans[-1].last)
+        standstill = self._standstills.get(place)
+        if standstill is None or standstill.state != state:
+            standstill = self._standstills[place] = Standstill(state, now)
+        seconds = now - standstill.since
+        is_doubted = place.topic in self.doubted
+
+        if seconds >= max(_ROUTINE_PATIENCE, 2 * standstill.checked_after):
+            standstill.checked_after = seconds
+            if self._reader.is_beyond_log(spans[-1]):
+                self._release(spans, "its log is gone")
+                return False
+            cause = "has no leader that answers" if stable is None else "has an open transaction"
+            _log.warning("the outbox holds messages for %s, which %s", place, cause)
+        if stable is None:
+            return False
+        if seconds >= _LAST_PATIENCE:
+            # The open transaction may be an aborted one of the relay's, which any commit ends.
+            self._release(spans if is_doubted else spans[-1:], "a transaction stays open there")
+            return False
+        is_at_held = any(span.first == stable for span in spans)
+        patience = _MARKER_PATIENCE if is_at_held else _ROUTINE_PATIENCE
+        if not (is_at_held or is_doubted) or seconds < max(patience, 2 * standstill.forced_after):
+            return False
+        standstill.forced_after = seconds
+        return True
+
+    def _add(self, span: Span) -> None:
+        spans = self._spans_in(span.place, create=True)
+        if spans and spans[-1][:3] == span[:3]:  # a predecessor has held it already
+            return
+        is_new_log = bool(spans) and span.first <= spans[-1].last
+        spans.append(span)
+        if is_new_log:
+            self._release(spans, "its log was replaced")
+
+    def _delete(self, spans: Sequence[Span]) -> None:
+        """Delete a partition's first spans."""
+        self._run(self._pending.delete_held(spans[-1]))
+        self._keep(spans[0].place, self._spans_in(spans[0].place)[len(spans) :])
+
+    def _release(self, spans: Sequence[Span], reason: str) -> None:
+        """Return a partition's last spans to the queue."""
+        place, size = spans[0].place, sum(span.size for span in spans)
+        self._run(self._pending.release(min(spans)))
+        _log.warning("the relay sends messages for %s again, since %s: %d", place, reason, size)
+        self._keep(place, self._spans_in(place)[: -len(spans)])
+
+    def _spans_in(self, place: Place, *, create: bool = False) -> list[Span]:
+        if create:
+            return self._held.setdefault(place.topic, {}).setdefault(place, [])
+        return self._held.get(place.topic, {}).get(place, [])
+
+    def _keep(self, place: Place, spans: list[Span]) -> None:
+        partitions = self._held[place.topic]
+        partitions[place] = spans
+        if not spans:
+            del partitions[place]
+            self._standstills.pop(place, None)
+        if not partitions:
+            del self._held[place.topic]
+            self._sweep_at.pop(place.topic, None)
+            self.doubted.discard(place.topic)

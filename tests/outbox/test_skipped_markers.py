@@ -1,0 +1,192 @@
+"""Nothing is lost when Kafka skips a commit's marker, as 4.3 and 4.4 do without a leader."""
+
+import threading
+from contextlib import ExitStack
+
+import pytest
+
+from saferetry._outbox.relay.pending import PendingMessages
+from saferetry._outbox.relay.producer import TransactionalProducer
+from tests.outbox.publisher import TIMEOUT, Publisher
+from tests.support import eventually
+from tests.support.clock import shorten_backoff
+from tests.support.kafka_distribution import SKIPS_MARKERS
+from tests.support.leaderless import FragileKafka
+from tests.support.topic_reader import read_so_far
+
+pytestmark = [
+    pytest.mark.apache_kafka,
+    pytest.mark.xdist_group("skipped_markers"),
+    pytest.mark.timeout(300),
+]
+
+
+@pytest.fixture(scope="module")
+def kafka():
+    with FragileKafka() as broker:
+        yield broker
+
+
+@pytest.fixture
+def publisher(shop, monkeypatch):
+    shorten_backoff(monkeypatch, 0.1, "RELAY")
+    publisher = Publisher(shop)
+    group = shop.kafka.new_group(is_fragile=False)
+    publisher.leases.insert_one({"_id": shop.name, "kafka_id": group})
+    return publisher
+
+
+@pytest.fixture
+def topic(shop):
+    name = f"{shop.name}.fragile"
+    shop.kafka.create_fragile_topic(name)
+    return name
+
+
+@pytest.fixture
+def commits(monkeypatch):
+    """Functions that take the place of the next commits. Each is given the real one."""
+    script = []
+    commit = TransactionalProducer._commit
+
+    def scripted(producer):
+        if script:
+            script.pop(0)(lambda: commit(producer))
+        else:
+            commit(producer)
+
+    monkeypatch.setattr(TransactionalProducer, "_commit", scripted)
+    return script
+
+
+def without_leader(kafka, then=lambda: None):
+    def run(commit):
+        with kafka.suspended():
+            commit()
+        then()
+
+    return run
+
+
+def die(_commit=None):
+    raise ConnectionError
+
+
+def delivered(publisher, topic):
+    """Return what readers see once the outbox is empty. They wait for no open transaction."""
+    publisher.wait_until_sent(topic)
+    return [each.value().decode() for each in read_so_far(publisher.shop.kafka, topic)]
+
+
+def test_a_message_arrives_although_nothing_follows_it(kafka, publisher, topic, commits):
+    commits.append(without_leader(kafka))
+    publisher.publish("ab", topic)
+    with publisher.relay():
+        assert delivered(publisher, topic) == list("ab")
+
+
+def test_the_next_commit_makes_up_for_the_marker(kafka, publisher, topic, commits):
+    commits.append(without_leader(kafka, then=lambda: publisher.publish("c", topic)))
+    publisher.publish("ab", topic)
+    with publisher.relay():
+        assert delivered(publisher, topic) == list("abc")
+
+
+def test_a_relay_that_dies_in_its_next_round_loses_nothing(kafka, publisher, topic, commits):
+    commits += [without_leader(kafka, then=lambda: publisher.publish("c", topic)), die]
+    publisher.publish("ab", topic)
+    with publisher.relay():
+        assert delivered(publisher, topic) == list("abc")
+    assert not commits
+
+
+def test_a_relay_that_dies_after_the_commit_loses_nothing(kafka, publisher, topic, commits):
+    commits.append(without_leader(kafka, then=die))
+    publisher.publish("ab", topic)
+    with publisher.relay():
+        assert delivered(publisher, topic) == list("ab")
+
+
+def test_another_topics_refusal_loses_nothing(kafka, shop, publisher, topic, commits):
+    strict = f"{shop.name}.strict"
+    kafka.create_topic(strict, config={"cleanup.policy": "compact"})
+
+    def publish_more():
+        publisher.publish("c", topic)
+        publisher.publish("x", strict)
+
+    commits.append(without_leader(kafka, then=publish_more))
+    publisher.publish("ab", topic)
+    with publisher.relay():
+        publisher.wait_until_blocked(strict, "INVALID_RECORD")
+        assert delivered(publisher, topic) == list("abc")
+
+
+def test_a_receipt_without_its_marker_stops_nothing(kafka, publisher, topic, commits):
+    publisher.leases.update_one({}, {"$set": {"kafka_id": kafka.new_group(is_fragile=True)}})
+    commits.append(without_leader(kafka, then=die))
+    publisher.publish("ab", topic)
+    with publisher.relay():
+        # The resend's commit also ends the first transaction, whose receipt the relay has aborted.
+        assert delivered(publisher, topic) == list("abab" if SKIPS_MARKERS else "ab")
+
+
+def test_other_topics_go_on_while_a_partition_has_no_leader(
+    kafka, publisher, topic, commits, caplog, monkeypatch
+):
+    monkeypatch.setattr("saferetry._outbox.relay.proof._ROUTINE_PATIENCE", 1)
+    publisher.publish("a", topic)
+    with ExitStack() as outage:
+        commits.append(lambda commit: (outage.enter_context(kafka.crashed()), commit()))
+        with publisher.relay():
+            eventually(lambda: f"{topic}/0, which has no leader" in caplog.text, TIMEOUT)
+            assert publisher.outbox.find_one()["held"] == {"partition": 0, "first": 0, "last": 0}
+            publisher.publish("x")
+            publisher.wait_until_sent()
+            outage.close()
+            assert delivered(publisher, topic) == ["a"]
+
+
+@pytest.mark.parametrize("has_receipt", [True, False], ids=["held", "without a receipt"])
+def test_a_paused_relay_cannot_delete_what_its_successor_has_found_lost(
+    kafka, publisher, topic, commits, monkeypatch, has_receipt
+):
+    is_paused, may_wake, has_deleted = (threading.Event() for _ in range(3))
+    delete = PendingMessages.delete
+
+    def observed_delete(pending, ids):
+        yield from delete(pending, ids)
+        has_deleted.set()
+
+    def pause():
+        is_paused.set()
+        may_wake.wait()
+
+    def wake_and_die(_commit):
+        """Abort the resend while the former relay finds its own offsets stable."""
+        monkeypatch.setattr("saferetry._outbox.relay.loop._STANDBY_POLL_INTERVAL", TIMEOUT)
+        may_wake.set()
+        assert has_deleted.wait(TIMEOUT)
+        left.append(publisher.outbox.count_documents({}))
+        die()
+
+    left = []
+    monkeypatch.setattr(PendingMessages, "delete", observed_delete)
+    # A clock that stood still in the pause would not make it look at the lease.
+    monkeypatch.setattr("saferetry._outbox.relay.lease.Lease.needs_renewal", False)
+    monkeypatch.setattr("saferetry._outbox.relay.lease._DURATION_MS", 3_600_000)
+    commits.append(without_leader(kafka, then=pause))
+    if not has_receipt:
+        monkeypatch.setattr(TransactionalProducer, "find_commit", lambda *_: False)
+        commits.append(die)  # this abort discards the first commit too
+    commits.append(wake_and_die)
+    publisher.publish("ab", topic)
+    with publisher.relay():
+        try:
+            assert is_paused.wait(TIMEOUT)
+            publisher.expire_lease()
+            with publisher.relay():
+                assert delivered(publisher, topic) == list("ab")
+        finally:
+            may_wake.set()
+    assert left == [2]
