@@ -5,8 +5,10 @@ import time
 
 import pytest
 
+from saferetry import App
 from saferetry._consumer.processing.batch_limit import BatchLimit
 from saferetry.errors import SafeRetryError
+from saferetry.testing import MockClient, feed
 
 
 def lengths(seconds_for, batches=6):
@@ -29,6 +31,61 @@ def lengths(seconds_for, batches=6):
 )
 def test_the_length_follows_the_measured_time(seconds_for, expected):
     assert lengths(seconds_for) == expected
+
+
+@pytest.mark.parametrize("seconds", [79.0, 149.0])
+def test_lists_grow_while_a_call_takes_as_long_at_any_length(seconds):
+    assert lengths(lambda _: seconds, batches=10)[-1] == 500
+
+
+def test_a_longer_list_that_took_too_long_is_tried_ever_more_rarely():
+    found = lengths(lambda count: 140.0 * count, batches=1_000)
+    assert set(found) == {1, 2}
+    assert 1 <= found[500:].count(2) <= 2
+
+
+def test_a_trial_that_outlasts_the_poll_interval_does_not_end_the_run(shop):
+    app = shop.app()
+    seen = []
+
+    @app.topic(shop.name, batch=True)
+    def handle(messages):
+        seen.append(len(messages))
+        if len(seen) <= 2:
+            time.sleep(0.8 if len(messages) == 1 else 3.5)
+
+    shop.produce(range(4))
+    shop.consume(app, **{"max.poll.interval.ms": 3_000})
+    assert sum(seen) == 4
+
+
+@pytest.mark.parametrize("needed", [2, 5])
+def test_a_handler_that_retries_until_it_has_more_messages_gets_them(needed):
+    app = App("shop", MockClient(), database="shop")
+    done = []
+
+    @app.topic("orders", batch=True, retry_on=BlockingIOError)
+    def handle(messages):
+        if len(messages) < needed and len(done) < 8:
+            raise BlockingIOError
+        done.extend(message.offset() for message in messages)
+
+    feed(app, "orders", *range(20))
+    assert done == list(range(20))
+
+
+def test_a_message_that_keeps_failing_still_runs_out_of_attempts():
+    app = App("shop", MockClient(), database="shop")
+    seen = []
+
+    @app.topic("orders", batch=True, retry_on=TimeoutError, max_attempts=3, dead_letters="dead")
+    def handle(messages):
+        if messages[0].offset() == 0:
+            seen.append(len(messages))
+            raise TimeoutError
+
+    (letter,) = feed(app, "orders", *range(20))
+    assert (letter.message.offset(), seen) == (0, [20, 10, 5, 2, 1, 2, 1, 4, 1])
 
 
 def test_a_backlog_of_slow_messages_does_not_outlast_the_poll_interval(shop, monkeypatch):

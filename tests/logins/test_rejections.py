@@ -1,15 +1,18 @@
 """A login that stays rejected is named and ends the worker; one that recovers does not."""
 
 import math
+import sys
 import time
 from contextlib import ExitStack, contextmanager
 
+import pymongo
 import pytest
 import trustme
 from pymongo.auth_oidc import OIDCCallback
 
 import saferetry
 from saferetry import App, AsyncMongoClient, MongoClient
+from saferetry._base.error_details import format_for_log
 from saferetry._base.logins import add_failure
 from saferetry._base.steps import Steps
 from saferetry._runtime.blocking import step_runner_for
@@ -247,3 +250,88 @@ def test_a_message_is_not_blamed_for_a_token_that_its_handler_lacks(
             is_down.clear()
             eventually(lambda: shop.stored_offsets)
     assert shop.effects == ["a"]
+
+
+def test_a_missing_package_for_the_login_ends_the_worker_and_is_named(
+    secured, database, shop, monkeypatch
+):
+    monkeypatch.setitem(sys.modules, "pymongo_auth_aws", None)
+    uri = "mongodb://{}:{}/?authMechanism=MONGODB-AWS".format(*secured.root.address)
+    app = shop.app(uri)
+    shop.add_insert_handler(app)
+    with pytest.raises(pymongo.errors.ConfigurationError) as caught, shop.running(app) as run:
+        eventually(lambda: "NoMongoDbTokenError" in problems(app) or run.done())
+    assert "requires pymongo-auth-aws" in format_for_log(caught.value, is_handlers=False)
+
+
+@pytest.mark.parametrize("transaction", [True, False])
+@pytest.mark.parametrize("fault", ["password", "certificate"])
+def test_a_tenants_rejected_login_only_makes_its_partition_wait(
+    secured, database, shop, mongod, monkeypatch, tmp_path, fault, transaction
+):
+    monkeypatch.setattr(PATIENCE, 0)
+    good_uri = secured.create_user(database)
+    trustme.CA().cert_pem.write_to_path(tmp_path / "other.pem")
+    uris = [good_uri.replace("password_", "wrong_")]
+    if fault == "certificate":
+        options = f"serverSelectionTimeoutMS=100&tls=true&tlsCAFile={tmp_path / 'other.pem'}"
+        uris = [f"{good_uri}&{options}"]
+    app = shop.app(mongod.uri, handler_retry_ms=100)
+    attempts = []
+
+    @app.topic(shop.name, dead_letters=shop.dead, transaction=transaction)
+    def add(message):
+        attempts.append(message.offset())
+        with pymongo.MongoClient(uris[-1]) as tenant:
+            tenant[database].effects.insert_one({"value": message.value().decode()})
+
+    shop.produce("a")
+    with shop.running(app) as run:
+        eventually(lambda: len(attempts) > 5 or run.done())
+        assert "MongoDB has" not in problems(app)
+        uris.append(good_uri)
+        eventually(lambda: shop.effects or run.done())
+    app.client.drop_database(database)
+    assert shop.effects == ["a"]
+
+
+def test_a_missing_privilege_on_one_tenants_database_only_makes_its_partition_wait(
+    secured, database, shop, caplog
+):
+    shop.name = f"{database}-tenants"
+    shop.kafka.create_topic(shop.name, 2)
+    app = shop.app(secured.create_user(database))
+
+    @app.topic(shop.name, dead_letters=shop.dead)
+    def add(message):
+        tenant = message.value().decode()
+        app.client[tenant].effects.insert_one({"value": tenant})
+
+    shop.produce(["forbidden"], partition=0)
+    with pytest.raises(OperationFailure, match="is not at fault"), shop.running(app) as run:
+        eventually(lambda: "is paused" in caplog.text or run.done())
+        shop.produce([database], partition=1)
+        eventually(lambda: shop.effects or run.done())
+        shop.produce(["forbidden"], partition=1)  # now the worker can do nothing at all
+        eventually(run.done)
+    assert (shop.effects, shop.stored_offsets) == ([database], {1: 1})
+    assert "OperationFailure 13 Unauthorized" in caplog.text
+
+
+def test_a_tenants_own_server_ends_no_worker_that_has_only_its_partition(
+    secured, database, shop, mongod
+):
+    app = shop.app(mongod.uri)
+    attempts = []
+    with pymongo.MongoClient(secured.create_user(database)) as tenant:
+
+        @app.topic(shop.name, dead_letters=shop.dead)
+        def add(message):
+            attempts.append(message.offset())
+            tenant.forbidden.effects.insert_one({})
+
+        shop.produce("a")
+        with shop.running(app) as run:
+            eventually(lambda: len(attempts) > 2 or run.done())
+            assert [each.offset for each in app.partitions()] == [0]
+    app.client.drop_database(database)

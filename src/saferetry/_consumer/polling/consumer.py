@@ -368,6 +368,7 @@ class GroupConsumer:
                 self._run_steps,
                 self._dead_letters,
                 is_worker_needed=self.scheduler.is_worker_needed,
+                are_all_blocked=self._are_all_blocked,
                 poll_interval=self._config.max_poll_interval,
             )
             fetcher = Fetcher(self._consumer, partition, self._flow.pool)
@@ -400,6 +401,10 @@ class GroupConsumer:
 
     # Supervision
 
+    def _are_all_blocked(self) -> bool:
+        """Return whether no assigned partition can go on without an operator. Thread-safe."""
+        return not self._waiting and all(each.is_blocked for each in self.partitions())
+
     def _check_registry(self, partitions: Sequence[Partition]) -> None:
         """Report a request to the schema registry that hangs."""
         self._registry_watch.check(max((each.seconds_working for each in partitions), default=0.0))
@@ -415,7 +420,7 @@ class GroupConsumer:
         the process or the machine was suspended, or MongoDB had no primary.
         """
         limit = self._config.max_poll_interval
-        if min(partition.seconds_working, seconds_awake) > limit:
+        if min(partition.seconds_working, seconds_awake) > partition.time_limit:
             is_registrys_fault = self._registry_watch.is_unanswered
             raise SafeRetryError(
                 f"{partition.topic.handler.name} has been processing {partition.store} offset "
