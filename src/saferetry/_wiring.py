@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING
 
 from saferetry import events
@@ -95,9 +96,10 @@ class Run:
 
     def _observe_logins(self, config: KafkaConfig) -> None:
         """Let every Kafka client that is built from these settings report its failed logins."""
-        from saferetry._kafka.logins import KafkaLogins  # noqa: PLC0415 - needs the extra
+        from saferetry._kafka.cluster import accepts_login  # noqa: PLC0415 - needs the extra
+        from saferetry._kafka.logins import KafkaLogins  # noqa: PLC0415
 
-        logins = KafkaLogins(config.app)
+        logins = KafkaLogins(config.app, partial(accepts_login, config.settings))
         config.settings = logins.observe(config.settings)
         self._rejection_sources.append(logins.rejections)
 

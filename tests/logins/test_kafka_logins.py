@@ -1,6 +1,7 @@
 """Which of librdkafka's errors add up to a rejected login. The texts are those of release 2.16."""
 
 from concurrent.futures import ThreadPoolExecutor
+from itertools import pairwise
 
 import pytest
 from confluent_kafka import KafkaError
@@ -74,6 +75,25 @@ def test_an_expired_token_is_not_a_wrong_one_while_its_service_is_down():
         clock.sleep(5)
         settings["error_cb"](WRONG_PASSWORD)
         assert logins.rejections() == []
+
+
+@pytest.mark.usefixtures("driven_clock")
+def test_rejections_count_only_since_a_broker_last_accepted_a_new_client(caplog):
+    probes = []
+
+    def is_accepted():
+        probes.append(clock.monotonic())
+        return len(probes) <= 10
+
+    logins = KafkaLogins("shop", is_accepted)
+    report = logins.observe({})["error_cb"]
+    while not (found := logins.rejections()):
+        clock.sleep(1)
+        report(WRONG_PASSWORD)
+    assert len(probes) == 11
+    assert min(later - earlier for earlier, later in pairwise(probes)) >= 10
+    assert found[0].first > probes[9]
+    assert caplog.text.count("another broker accepts") == 1
 
 
 def test_an_app_that_only_publishes_starts_without_a_token():

@@ -39,7 +39,7 @@ class SecureBroker(Broker):
         self._authority = trustme.CA()
         self._secure_address = f"127.0.0.1:{reserve_port()}"
         keystore = folder / "keystore.pem"
-        keystore.write_bytes(_keystore(self._authority.issue_cert("127.0.0.1")))
+        keystore.write_bytes(keystore_of(self._authority.issue_cert("127.0.0.1")))
         properties = {
             "listeners": f"SASL_SSL://{self._secure_address}",
             "listener.security.protocol.map": (
@@ -95,7 +95,7 @@ def _allow(user: str, permission: Permission) -> AclBinding:
     return AclBinding(kind, name.rstrip("*"), pattern, f"User:{user}", "*", operation, "ALLOW")
 
 
-def _keystore(certificate: trustme.LeafCert) -> bytes:
+def keystore_of(certificate: trustme.LeafCert) -> bytes:
     """Return the key and the certificate as PEM. Java reads keys only in PKCS #8."""
     key = serialization.load_pem_private_key(certificate.private_key_pem.bytes(), None)
     pem = key.private_bytes(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Mapping
 from concurrent.futures import Future, wait
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar, cast
@@ -37,6 +37,8 @@ T = TypeVar("T")
 REQUEST_TIMEOUT = 10.0  # seconds to wait for a broker's response
 
 _CALLBACK_INTERVAL = 0.1  # seconds
+_CONNECTED_TIMEOUT = 1.0  # seconds for the answer of a broker that is already connected
+_ANY_TOPIC = "__consumer_offsets"  # a broker answers for it, also if only to refuse access
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,11 +109,11 @@ class Cluster:
         return ClusterInfo(self._cluster_id, topics)
 
     def log_in(self, timeout: float) -> None:
-        """Make a request that needs no ACL. It raises like `describe`."""
+        """Make a request that needs no ACL, to any broker. It raises like `describe`."""
         if self._admin is None:
             self._admin = self._connect()
         try:
-            _wait_for(self._admin, self._admin.describe_cluster(request_timeout=timeout))
+            _ask_any_broker(self._admin, timeout)
         except KafkaException as exc:
             raise self._disconnect_after(exc) from exc
 
@@ -128,8 +130,13 @@ class Cluster:
 
     def _disconnect_after(self, exc: KafkaException) -> SafeRetryError:
         """Close the client, which would keep asking the same broker, and return what to raise."""
-        self._disconnect()
         is_refusal = any(map(is_rejection, self._connection_errors.values()))
+        if is_refusal and self._admin is not None:
+            # The request went to one broker, which may be the only one that refuses.
+            with suppress(KafkaException):
+                _ask_any_broker(self._admin, _CONNECTED_TIMEOUT)
+                is_refusal = False
+        self._disconnect()
         error_class = ConfigurationError if is_refusal else SafeRetryError
         return error_class(f"cannot reach Kafka at {self._details(exc)}")
 
@@ -189,6 +196,15 @@ def check_login(settings: Mapping[str, object]) -> None:
             cluster.log_in(REQUEST_TIMEOUT)
 
 
+def accepts_login(settings: Mapping[str, object]) -> bool:
+    """Return whether any of the bootstrap servers accepts a new client."""
+    try:
+        check_login(settings)
+    except SafeRetryError:
+        return False
+    return True
+
+
 def log_ranges(consumer: Consumer, partitions: list[TopicPartition]) -> dict[TopicPartition, range]:
     """Return the offsets that each log retains, with two requests to each leader.
 
@@ -222,6 +238,14 @@ def answered(results: list[TopicPartition]) -> list[TopicPartition]:
         if result.error is not None and not is_transient_kafka_error(result.error):
             raise KafkaException(result.error)
     return [result for result in results if result.error is None]
+
+
+def _ask_any_broker(admin: AdminClient, timeout: float) -> None:
+    """Request metadata. Unlike an admin request, that goes to whichever broker is connected."""
+    try:
+        admin.list_topics(_ANY_TOPIC, timeout=timeout)
+    finally:
+        admin.poll(0)  # delivers the errors of the connections
 
 
 def _wait_for(admin: AdminClient, future: Future[T]) -> T:

@@ -19,6 +19,8 @@ from saferetry._kafka.clients import with_callback
 # reports that at least every 30 s, so a longer silence ends a series of rejections.
 _SILENCE = 45.0
 _ROUTINE = 3.0  # for which a broker that is starting may reject a valid login
+_PROBE_INTERVAL = 10.0  # between two logins that only show whether any broker accepts one
+_WARNING_INTERVAL = 600.0
 
 # librdkafka has one code for all that can go wrong in a login, and one for TLS.
 _TOKEN_FAILURE = "Failed to acquire SASL OAUTHBEARER token"  # noqa: S105 - the start of a message
@@ -45,10 +47,19 @@ class KafkaLogins:
     """Follows the logins of all Kafka clients of a run. Thread-safe.
 
     Each client has connections of its own, so one can be locked out while the others still work.
+    But a rejection may also be that of one broker, with which no restart would help.
+
+    Args:
+        app: The app's name.
+        is_accepted: Logs in with a new client, and returns whether any broker has accepted it.
     """
 
-    def __init__(self, app: str) -> None:
+    def __init__(self, app: str, is_accepted: Callable[[], bool] = lambda: False) -> None:
         self._app = app
+        self._is_accepted = is_accepted
+        self._next_probe = -math.inf
+        self._next_warning = -math.inf
+        self._was_accepted = False
         self._rejections: Rejections | None = None
         self._token_failed_at = -math.inf
 
@@ -60,9 +71,23 @@ class KafkaLogins:
         return observed
 
     def rejections(self) -> list[Rejections]:
-        """Return the series of rejections that is going on, unless it may be routine."""
+        """Return the series that is going on, unless it is routine or a broker accepts the login.
+
+        This may block for seconds, and is for one thread only.
+        """
         series = self._current()
-        return [] if series is None or series.seconds < _ROUTINE else [series]
+        if series is None or series.seconds < _ROUTINE:
+            return []
+        if clock.monotonic() >= self._next_probe:
+            self._was_accepted = self._is_accepted()
+            self._next_probe = clock.monotonic() + _PROBE_INTERVAL
+        if not self._was_accepted:
+            return [series]
+        self._rejections = None
+        if clock.monotonic() >= self._next_warning:
+            self._next_warning = clock.monotonic() + _WARNING_INTERVAL
+            _log.warning("%s goes on, as another broker accepts it: %s", self._app, series.cause)
+        return []
 
     def _current(self) -> Rejections | None:
         series = self._rejections

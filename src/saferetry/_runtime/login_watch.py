@@ -22,12 +22,12 @@ RejectionSource = Callable[[], Iterable[Rejections | None]]
 class LoginWatch:
     """A service that follows the rejections which the run's loops and Kafka's clients meet.
 
-    It sends nothing. The time counts from the first rejection to the latest, so the run ends only
-    on an attempt that has failed. The loops share that time, because the driver shows each
-    rejection to only some of them.
+    The time counts from the first rejection to the latest, so the run ends only on an attempt that
+    has failed. The loops share that time, because the driver shows each rejection to only some of
+    them.
 
     Args:
-        sources: Each returns the series that are going on, and may be called from any thread.
+        sources: Each returns the series that are going on, and is called from this one's thread.
         supervisor: Starts the thread, whose error ends the run.
         reporter: Is told the cause.
     """
