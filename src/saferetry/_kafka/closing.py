@@ -72,5 +72,6 @@ def close_admin(admin: AdminClient) -> None:
 
 def close_producer(producer: Producer) -> None:
     """Close a producer without waiting for undelivered messages, as its own `close` would."""
-    producer.purge()
+    if len(producer):
+        producer.purge(blocking=False)  # it would wait with the GIL, which `close` releases
     producer.close()
