@@ -17,6 +17,7 @@ from saferetry.client import claim_timeout_warning
 from tests.support import CommandLog, Mongod, Proxy, random_name
 from tests.support.broker import uses_embedded_broker
 from tests.support.clock import driven_clock
+from tests.support.kafka_distribution import HAS_CONSUMER_PROTOCOL
 from tests.support.kafka_fixtures import cheap_broker, kafka, open_shop, own_kafka, protocol, shop
 from tests.support.servers import needs_server, servers_forbidden, share_fixtures
 from tests.support.sessions import abort_transactions
@@ -137,6 +138,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker("server")
         share_fixtures(item)
     unavailable = ["apache_kafka"] if uses_embedded_broker() else []
+    if not HAS_CONSUMER_PROTOCOL:
+        unavailable.append("consumer_protocol")
     if "history" not in config.option.markexpr:
         unavailable.append("history")
     if unavailable:

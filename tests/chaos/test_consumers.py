@@ -28,6 +28,7 @@ def test_messages_take_effect_once_and_in_order_through_every_fault():
 @pytest.mark.slice
 @pytest.mark.apache_kafka
 @pytest.mark.timeout(400)
+@pytest.mark.consumer_protocol
 def test_a_shutdown_timeout_shorter_than_the_handler_is_noticed(kafka, mongod, admin, tmp_path):
     settings = {"bootstrap.servers": kafka.address, "group.protocol": "consumer"}
     workload = Service("alone", settings, mongod.uri, admin, tmp_path)

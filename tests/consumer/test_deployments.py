@@ -108,6 +108,7 @@ def test_static_member_keeps_its_partition_across_a_restart(open_shop, static) -
     assert shop.effects == ["before", "other partition", "kept for its owner"]
 
 
+@pytest.mark.consumer_protocol
 def test_static_member_waits_for_the_session_of_its_killed_predecessor(shop: Shop) -> None:
     member = {"group.protocol": "consumer", "group.instance.id": "a"}
     predecessor = """if True:

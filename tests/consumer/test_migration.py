@@ -71,8 +71,18 @@ def saferetry_member(shop: Shop, name: str, options: dict[str, Any]) -> Iterator
     ("old", "new"),
     [
         pytest.param(COOPERATIVE, CLASSIC, id="cooperative"),
-        pytest.param(EAGER, CONSUMER_PROTOCOL, id="eager to consumer protocol"),
-        pytest.param(CONSUMER_PROTOCOL, CONSUMER_PROTOCOL, id="consumer protocol"),
+        pytest.param(
+            EAGER,
+            CONSUMER_PROTOCOL,
+            id="eager to consumer protocol",
+            marks=pytest.mark.consumer_protocol,
+        ),
+        pytest.param(
+            CONSUMER_PROTOCOL,
+            CONSUMER_PROTOCOL,
+            id="consumer protocol",
+            marks=pytest.mark.consumer_protocol,
+        ),
     ],
 )
 def test_rolling_migration_and_rollback_skip_and_repeat_nothing(open_shop, old, new) -> None:
