@@ -12,7 +12,6 @@ from contextlib import contextmanager, suppress
 
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient
-from confluent_kafka.cimpl import Producer
 
 from saferetry.errors import SafeRetryError
 
@@ -68,10 +67,3 @@ class SharedClient:
 def close_admin(admin: AdminClient) -> None:
     """Close an admin client, which has no `close` method."""
     admin.__exit__(None, None, None)
-
-
-def close_producer(producer: Producer) -> None:
-    """Close a producer without waiting for undelivered messages, as its own `close` would."""
-    if len(producer):
-        producer.purge(blocking=False)  # it would wait with the GIL, which `close` releases
-    producer.close()

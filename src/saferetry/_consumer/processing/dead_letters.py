@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from functools import partial
 from typing import Protocol
 
 from confluent_kafka import TIMESTAMP_CREATE_TIME, KafkaError, KafkaException, Message
@@ -12,7 +11,7 @@ from confluent_kafka import TIMESTAMP_CREATE_TIME, KafkaError, KafkaException, M
 from saferetry._base import backoff, clock
 from saferetry._base.error_details import reason_of
 from saferetry._kafka import clients
-from saferetry._kafka.closing import SharedClient, close_producer
+from saferetry._kafka.closing import SharedClient
 from saferetry._kafka.cluster import REQUEST_TIMEOUT
 from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.errors import is_transient_kafka_error
@@ -106,7 +105,7 @@ class DeadLetterProducer:
         self._app = config.app
         self._producer = clients.dead_letter_producer(config)
         self._partition_counts: dict[str, int] = {}
-        self._users = SharedClient(partial(close_producer, self._producer))
+        self._users = SharedClient(self._producer.close)
 
     def close(self) -> None:
         """Disconnect, as soon as no letter is being sent."""

@@ -19,7 +19,7 @@ from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 from saferetry._base import backoff, clock
 from saferetry._driver.types import Document
 from saferetry._kafka import clients
-from saferetry._kafka.closing import CLOSE_TIMEOUT, SharedClient, close_aside, close_producer
+from saferetry._kafka.closing import CLOSE_TIMEOUT, SharedClient, close_aside
 from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.errors import is_transient_kafka_error
 from saferetry._outbox.messages import ID_HEADER
@@ -115,7 +115,7 @@ class TransactionalProducer:
         self.is_in_transaction = False
         # A new client waits for its first OAuth token.
         self._producer = call_blocking(clients.relay_producer, config, kafka_id, self._on_error)
-        self._users = SharedClient(partial(call_blocking, close_producer, self._producer))
+        self._users = SharedClient(partial(call_blocking, self._producer.close))
         try:
             self.reader = Reader(config, kafka_id, self._on_error)
         except BaseException:
