@@ -94,6 +94,19 @@ def test_standalone_must_be_converted_to_a_replica_set(standalone):
     assert "issue" in found["facts"]
 
 
+def test_standalone_is_recognized_behind_a_uri_that_names_a_set(standalone, monkeypatch):
+    monkeypatch.setattr("saferetry._cli.doctor._TIMEOUT_SECONDS", 3.0)
+    uri = f"mongodb://127.0.0.1:{standalone.port}/examined?replicaSet=rs0"
+    assert "docs/replica-set.md" in required_changes(uri)["server"]
+
+
+@pytest.mark.server
+def test_set_that_was_never_initiated_is_not_called_a_standalone():
+    with Mongod(initiate=False) as server:
+        uri = f"mongodb://127.0.0.1:{server.port}/examined?directConnection=true"
+        assert "belongs to no set" in required_changes(uri)["server"]
+
+
 def test_missing_or_incorrect_ttl_index_is_reported(mongod, admin, database_name):
     uri = mongod.uri.replace("/?", f"/{database_name}?")
     records = admin[database_name].saferetry_records

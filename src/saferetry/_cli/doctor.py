@@ -26,7 +26,7 @@ from saferetry._base.validation import extra
 from saferetry._cli.server_facts import check_facts
 from saferetry._consumer.offsets.store import COLLECTION as OFFSETS_COLLECTION
 from saferetry._driver.check import UNTESTED_REMEDY, untested_version
-from saferetry._driver.topology import STANDALONE_REMEDY, is_standalone
+from saferetry._driver.topology import STANDALONE_REMEDY, is_standalone, set_up_mistake
 from saferetry._driver.types import AnyClient
 from saferetry._health.model import AppReport
 from saferetry._health.problems import Problem, consumer_problems, outbox_problems
@@ -108,7 +108,10 @@ def _examine_mongodb(uri: str, versions: str, *, with_facts: bool) -> Iterator[F
             Deadline(math.inf),  # the poll settings are not meant for these checks
             pymongo.timeout(_TIMEOUT_SECONDS),
         ):
-            hello = client.admin.command("hello")
+            hello, mistake = _greet(client)
+            if mistake:
+                yield Finding("server", "no primary of a replica set", mistake, is_wrong=True)
+                return
             database = client.get_default_database("test", read_preference=ReadPreference.PRIMARY)
             try:
                 build_info = client.server_info()
@@ -131,7 +134,8 @@ def _examine_mongodb(uri: str, versions: str, *, with_facts: bool) -> Iterator[F
                 yield Finding(
                     "database",
                     "none in the URI, so privileges, records and the outbox cannot be checked",
-                    "add your app's database, such as /shop, after the hosts in the URI",
+                    "add your app's database, such as /shop, after the hosts in the URI; with a "
+                    "login, also add authSource=admin if the user was created there",
                     is_wrong=True,
                 )
                 return
@@ -144,6 +148,16 @@ def _examine_mongodb(uri: str, versions: str, *, with_facts: bool) -> Iterator[F
                 yield _report_facts(uri, database.name, f"{versions}, server {server_version}")
     except (PyMongoError, ValueError, OSError) as exc:
         yield _explain_failure(exc, uri)
+
+
+def _greet(client: MongoClient[_Document]) -> tuple[_Document, str | None]:
+    """Return the reply to `hello`, and the mistake that leaves the client without a primary."""
+    try:
+        return client.admin.command("hello"), set_up_mistake(client)
+    except ConnectionFailure:
+        if mistake := set_up_mistake(client):
+            return {}, mistake
+        raise
 
 
 def _explain_failure(error: Exception, uri: str) -> Finding:
