@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from pymongo import MongoClient
 
+import saferetry
 from saferetry._base import log_limit
 from saferetry._outbox import backlog
-from saferetry.client import claim_timeout_warning
 from tests.support import CommandLog, Mongod, Proxy, random_name
 from tests.support.broker import uses_embedded_broker
 from tests.support.clock import driven_clock
@@ -37,7 +37,8 @@ __all__ = [
 
 RawClient = MongoClient[dict[str, Any]]
 
-claim_timeout_warning()  # or it would appear in the log of whichever test comes first
+# Uses up the warning about a missing timeout, which would land in the log of any first test.
+saferetry.MongoClient(connect=False).close()
 
 
 @pytest.fixture(scope="session")
