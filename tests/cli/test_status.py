@@ -269,7 +269,7 @@ def test_the_outbox_of_an_async_app_without_topics(shop, async_client, database,
     database.saferetry_outbox.insert_many(
         [
             {**old, "id": "1", "topic": "missing", "error": "UNKNOWN_TOPIC_OR_PART"},
-            {**old, "id": "2", "topic": "unsent"},
+            {**old, "id": "2", "topic": "unseen", "held": {"partition": 0, "first": 0, "last": 0}},
             {**call, "id": "3", "call": "unclaimed", "due": now},
             {**call, "id": "4", "call": "failing", "due": now, "error": "OSError"},
             {**call, "id": "5", "call": "notify", "parked": now, "error": "E", "reason": "\x1b[2J"},
@@ -278,6 +278,8 @@ def test_the_outbox_of_an_async_app_without_topics(shop, async_client, database,
     report = status(shop, "--json")
     assert report["outbox"]["blocked_topics"] == {"missing": "UNKNOWN_TOPIC_OR_PART"}
     assert [report["outbox"][kind] for kind in ("messages", "calls", "parked")] == [2, 2, 1]
+    assert report["outbox"]["held"] == 1
+    assert "Outbox: messages 2 (1 held)," in run_cli("status", REFERENCE).stdout
     assert list(report["problems"]) == [
         "blocked_topic",
         "messages_overdue",
