@@ -1,13 +1,14 @@
 """Outside handlers, a write that returns is stored, also if an earlier send was rolled back."""
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import pytest
 from pymongo import UpdateOne
-from pymongo.errors import BulkWriteError, DuplicateKeyError, WriteConcernError
+from pymongo.errors import AutoReconnect, BulkWriteError, DuplicateKeyError, WriteConcernError
 
 from tests.rollback.site import LAGGING, on_replica_set, through_mongos
 from tests.support.driving import done
+from tests.support.failpoints import hold_updates
 
 
 def assignments(values, field="n"):
@@ -28,6 +29,40 @@ async def test_statements_that_one_shard_has_rolled_back_are_sent_again(site, re
         await done(orders.bulk_write(assignments(values)))
     assert site.proxy.hits == 1
     assert site.values() == dict(values)
+
+
+STRADDLING = {
+    "$inc": ({"$inc": {"n": 1}}, {"$inc": {"n": 1}}, {"n": 2}),
+    "partial $set": ({"$set": {"n": 1, "m": 1}}, {"$set": {"n": 2}}, {"n": 2, "m": 1}),
+    "$setOnInsert": ({"$setOnInsert": {"n": 1}}, {"$setOnInsert": {"n": 2}}, None),
+}
+
+
+@through_mongos
+@pytest.mark.parametrize(("first", "last", "expected"), STRADDLING.values(), ids=STRADDLING)
+async def test_send_that_straddles_a_rollback_is_completed_or_raises(
+    site, lagging_cluster, first, last, expected
+):
+    updates = [(LAGGING, first), (1, {"$set": {"n": 1}}), (LAGGING, last)]
+    requests = [UpdateOne({"_id": key}, update, upsert=True) for key, update in updates]
+    orders = site.client(wtimeoutMS=1_000)[site.name].orders
+    other_shard = lagging_cluster.shard_admins["a"]
+    running = {"ns": orders.full_name, "op": "update"}
+    outcome = nullcontext() if expected else pytest.raises(AutoReconnect, match="may not be safe")
+    site.servers.lag()
+    site.proxy.arm(command="update")
+    # While mongos waits for the second statement, the first is rolled back.
+    with (
+        hold_updates(other_shard, orders.full_name) as release,
+        site.when(
+            lambda: other_shard.admin.command("currentOp", **running)["inprog"],
+            lambda: (site.servers.roll_back(), release()),
+        ) as rollback,
+        outcome,
+    ):
+        await done(orders.bulk_write(requests))
+    assert (rollback.result()[0], site.proxy.hits) == (True, 1)
+    assert site.db.orders.find_one(LAGGING, {"_id": 0}) == (expected or {"n": 2})
 
 
 @pytest.mark.parametrize("third", [LAGGING + 2, LAGGING], ids=["another key", "the same key"])

@@ -80,7 +80,9 @@ async def test_no_op_does_not_see_later_updates(service: Service, orders: Any) -
     lose_replies(service)
     misses = [UpdateOne({"k": k, "n": 1}, JUMP) for k in (1, 101)]
     hits = [UpdateOne({"k": k}, INCREMENT) for k in (1, 101)]
-    assert (await done(orders.bulk_write(misses + hits))).modified_count == 2
+    # Had a miss matched and been rolled back, the counter would look the same.
+    with pytest.raises(PyMongoError, match=f"{UNKNOWN_OUTCOME}.*rolled back on its shard"):
+        await done(orders.bulk_write(misses + hits))
     assert counters(service) == [1, 1]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import bson
 from bson.codec_options import CodecOptions, DatetimeConversion
@@ -19,6 +19,47 @@ _ASSIGNING_STAGES = ("$set", "$addFields")
 _SIMPLE_COLLATION = {"locale": "simple"}
 
 Keys: TypeAlias = dict[Namespace, dict[int, Document]]  # by collection and statement id
+
+
+class Chain(NamedTuple):
+    """Operations on one collection that may concern the same document.
+
+    Attributes:
+        indexes: their statement ids, in ascending order.
+        key: the values that all of their filters demand.
+    """
+
+    indexes: list[int]
+    key: Document
+
+
+def chains_by_key(all_keys: Keys) -> list[Chain]:
+    """Group the operations by the fields that all filters on their collection have."""
+    chains = []
+    for keys in all_keys.values():
+        fields = shared_fields(keys.values())
+        chains += [
+            Chain(group, {field: keys[group[0]][field] for field in fields})
+            for group in group_by(keys, fields)
+        ]
+    return chains
+
+
+def chains_by_id(all_keys: Keys) -> list[Chain]:
+    """Group the operations by `_id` alone, or else by their collection.
+
+    Any other field may be an array, and the collection's collation may ignore case.
+    """
+    chains = []
+    for keys in all_keys.values():
+        fields = ["_id"] if "_id" in shared_fields(keys.values()) else []
+        chains += [Chain(group, {}) for group in group_by(keys, fields, ignore_case=True)]
+    return chains
+
+
+def equal_to(values: Document) -> Document:
+    """Return a filter for the documents that have these values."""
+    return {field: {"$eq": value} for field, value in values.items()}
 
 
 def keys_of(writes: Sequence[WriteOperation], codec: CodecOptions[Any]) -> Keys:
@@ -62,7 +103,7 @@ def group_by(
 def _equalities(query: Document, codec: CodecOptions[Any]) -> dict[str, object]:
     """Return the single values that a filter demands, as the server receives them."""
     equalities = {}
-    for field, condition in _as_sent(query, codec).items():
+    for field, condition in as_sent(query, codec).items():
         value = condition
         if isinstance(condition, Mapping) and any(name.startswith("$") for name in condition):
             if "$eq" not in condition:
@@ -109,10 +150,11 @@ def _assigns(document: Document, field: str, value: object, codec: CodecOptions[
         if not isinstance(found, Mapping) or name not in found:
             return False
         found = found[name]
-    return comparable(_as_sent({"value": found}, codec)["value"]) == comparable(value)
+    return comparable(as_sent({"value": found}, codec)["value"]) == comparable(value)
 
 
-def _as_sent(document: Document, codec: CodecOptions[Any]) -> dict[str, Any]:
+def as_sent(document: Document, codec: CodecOptions[Any]) -> dict[str, Any]:
+    """Return a copy of a document with the plain types and the precision that BSON gives it."""
     sent: dict[str, Any] = bson.decode(bson.encode(document, codec_options=codec), _PLAIN_CODEC)
     return sent
 

@@ -50,7 +50,7 @@ from saferetry._retry.client_state import ClientState
 from saferetry._retry.earlier_copies import check_no_copy_is_running
 from saferetry._retry.max_time import TimeLimit, may_be_limited
 from saferetry._retry.multi_write import MultiWrite, multi_write_of
-from saferetry._retry.no_ops import neutralize_no_ops
+from saferetry._retry.no_ops import OrderedCommand
 from saferetry._retry.outcome import (
     has_written,
     is_shard_failure,
@@ -58,7 +58,6 @@ from saferetry._retry.outcome import (
     was_rejected,
 )
 from saferetry._retry.reaper import MAX_IDLE_OTHER_APP, reap_abandoned
-from saferetry._retry.reordering import OrderCheck
 from saferetry._retry.retry_log import RetryLog, current_retry_log
 from saferetry._retry.shard_targeting import check_upserts
 from saferetry._retry.unreleased import kill_unreleased
@@ -261,22 +260,22 @@ class RetryLoop(CommandObserver):
         return log
 
     @cached_property
-    def _order_checks(self) -> dict[int | None, OrderCheck]:
+    def _commands(self) -> dict[int | None, OrderedCommand]:
         """One for each command, by its `txnNumber`."""
-        return defaultdict(OrderCheck)
+        return defaultdict(OrderedCommand)
 
     def _is_order_in_doubt(self, skipped: list[int]) -> bool:
         bulk = self._operation.bulk
         if not (bulk and bulk.is_ordered and self._connection):
             return False
         resend = self._attempt.resend_on(self._connection)
-        return self._order_checks[self._txn_number].casts_doubt(set(skipped), resend)
+        return self._commands[self._txn_number].order.casts_doubt(set(skipped), resend)
 
     def _make_resend_safe(self, resend: Resend) -> Steps[None]:
         """Refuse or rewrite the statements that the server would not deduplicate."""
         yield from check_upserts(resend)
         yield from check_no_copy_is_running(resend)
-        yield from neutralize_no_ops(resend, self._order_checks[self._txn_number])
+        yield from self._commands[self._txn_number].prepare(resend)
 
     def _allow_for_timeouts(self) -> None:
         """Extend the budget of a command that has timed out, since that alone may use it up."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from bisect import bisect
 from collections import defaultdict
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
@@ -20,15 +20,10 @@ from saferetry._base.steps import Steps
 from saferetry._driver.bulk import Namespace, WriteOperation
 from saferetry._driver.resend import Resend, UnsafeResendError
 from saferetry._driver.types import Command, Document
-from saferetry._retry.document_keys import Keys, comparable, group_by, keys_of, shared_fields
+from saferetry._retry.document_keys import Keys, chains_by_key, comparable, equal_to, keys_of
+from saferetry._retry.effects import Effect, Path, contains, effect_of
 
 _FILTERS_PER_QUERY = 1_000
-_ASSIGNING_OPERATORS = {"$set", "$setOnInsert"}
-_REORDERED = (
-    "the server has itself repeated a part of it, as mongos does when a shard fails over, and an "
-    "operation seems to have overwritten a later one: send the write again if that is safe, or run "
-    "it in a handler with @app.once"
-)
 
 _Group: TypeAlias = list[int]  # statement ids, in ascending order
 
@@ -48,7 +43,7 @@ class OrderCheck:
         self._skipped: set[int] = set()  # those of a reply that has not been examined yet
 
     def casts_doubt(self, skipped: set[int], resend: Resend) -> bool:
-        """Return whether a reply needs `examine`, because of the operations that it has skipped."""
+        """Return whether a reply must be examined, because of the operations it has skipped."""
         if skipped <= self._explained or not depends_on_order(resend.command):
             return False
         self._explained |= skipped
@@ -59,24 +54,19 @@ class OrderCheck:
         self._skipped = skipped
         return True
 
-    def examine(
+    def finds_reordering(
         self, resend: Resend, writes: Sequence[WriteOperation], keys: Keys, executed: set[int]
-    ) -> Steps[None]:
-        """Check the order of the operations that are in the server's history.
-
-        Raises:
-            UnsafeResendError: there is evidence that it was wrong.
-        """
+    ) -> Steps[bool]:
+        """Return whether there is evidence that the operations in the history ran out of order."""
         if self._skipped:
             groups = _may_share_a_document(keys)
             if _reply_shows_reordering(groups, writes, executed, self._skipped):
-                raise UnsafeResendError(_REORDERED)
+                return True
         self._skipped = set()
         self._explained |= executed
         if not resend.connection.is_mongos:
-            return
-        if (yield from _documents_show_reordering(resend, _histories(writes, keys, executed))):
-            raise UnsafeResendError(_REORDERED)
+            return False
+        return (yield from _documents_show_reordering(resend, _histories(writes, keys, executed)))
 
 
 def depends_on_order(command: Document) -> bool:
@@ -89,11 +79,7 @@ def depends_on_order(command: Document) -> bool:
 
 def _may_share_a_document(all_keys: Keys) -> list[_Group]:
     """Group the operations so that those of different groups concern different documents."""
-    return [
-        group
-        for keys in all_keys.values()
-        for group in group_by(keys, shared_fields(keys.values()))
-    ]
+    return [chain.indexes for chain in chains_by_key(all_keys)]
 
 
 def _histories(writes: Sequence[WriteOperation], keys: Keys, executed: set[int]) -> list[_History]:
@@ -147,9 +133,10 @@ def _documents_show_reordering(resend: Resend, histories: list[_History]) -> Ste
         queries = (write.statement["q"] for write in writes if write.kind != "insert")
         if "_id" not in key and any(query.keys() != key.keys() for query in queries):
             continue  # further conditions may have selected different documents
-        stale[last.namespace] += _filters_for_stale_values(key, writes)
+        effects = [effect_of(write, key, resend.operation.codec_options) for write in writes]
+        stale[last.namespace] += _filters_for_stale_values(key, effects)
         if last.kind != "delete" and any(write.kind == "delete" for write in writes):
-            stored_again[last.namespace].append(_equal_to(key))
+            stored_again[last.namespace].append(equal_to(key))
     with suppress(UnsafeResendError):  # a client that may not read goes on as PyMongo does
         for namespace, filters in stale.items():
             if (yield from _count_matches(resend, namespace, filters)):
@@ -170,47 +157,46 @@ def _count_matches(resend: Resend, namespace: Namespace, filters: list[Document]
     return matches
 
 
-def _filters_for_stale_values(key: Document, writes: list[WriteOperation]) -> Iterator[Document]:
+def _filters_for_stale_values(key: Document, effects: list[Effect]) -> Iterator[Document]:
     """Yield filters that match the document only if a write has come after a later one.
 
     The server compares the values, because only it knows the collection's collation.
     """
-    *earlier, last = writes
-    final = _final_values(writes)
-    for write in earlier:
-        stale = {} if write.kind == "insert" else _assignments(write)  # inserts never run again
-        if last.kind == "delete":
-            if stale:
-                yield {"$and": [_equal_to(key), _equal_to(stale)]}
-        elif shared := [path for path in stale if path in final]:
-            had = {path: stale[path] for path in shared}
-            has = {path: final[path] for path in shared}
-            yield {"$and": [_equal_to(key), _equal_to(had)], "$nor": [_equal_to(has)]}
+    *earlier, last = effects
+    updates = [each for each in earlier if each.write.kind == "update"]  # inserts never run again
+    if last.write.kind == "delete":
+        for update in updates:
+            if assigned := [_test_for(update, path) for path in _assigned_paths(update)]:
+                yield {"$and": [equal_to(key), *filter(None, assigned)]}
+        return
+    for path in {path for effect in effects for path in _assigned_paths(effect)}:
+        *others, latest = (effect for effect in effects if effect.changes_to(path))
+        final = _test_for(latest, path)
+        tests = (_test_for(each, path) for each in others if each.write.kind == "update")
+        stale = {comparable(test): test for test in tests if test and test != final}
+        if final and stale:
+            yield {"$and": [equal_to(key), {"$or": list(stale.values())}], "$nor": [final]}
 
 
-def _final_values(writes: list[WriteOperation]) -> Document:
-    """Return the values that a document is known to have after these writes."""
-    final: dict[str, object] = {}
-    for write in writes:
-        update = write.statement.get("u") if write.kind == "update" else None
-        if isinstance(update, Mapping) and update and update.keys() <= _ASSIGNING_OPERATORS:
-            fields = {path.partition(".")[0] for path in update.get("$set", ())}
-            final = {path: final[path] for path in final if path.partition(".")[0] not in fields}
-        else:
-            final = {}
-        final.update(_assignments(write))
-    return final
+def _assigned_paths(effect: Effect) -> Iterator[Path]:
+    """Yield the fields that an operation sets to constants or removes."""
+    for path, operator, operand in effect.changes:
+        if path not in ((), ("_id",)) and operator in ("$set", "$unset"):
+            yield path
+        elif not path and operator == "$set":
+            names = operand.keys() - {"_id"}  # which a replacement keeps without naming it
+            yield from ((name,) for name in names if "$" not in name and "." not in name)
 
 
-def _assignments(write: WriteOperation) -> Document:
-    """Return the fields that an operation sets to constants."""
-    update = write.statement if write.kind == "insert" else write.statement.get("u")
-    if not isinstance(update, Mapping):  # a delete or a pipeline
-        return {}
-    is_whole_document = not any(name.startswith("$") for name in update)
-    assigned = update if is_whole_document else update.get("$set", {})
-    return {path: value for path, value in assigned.items() if "$" not in path}
-
-
-def _equal_to(values: Document) -> Document:
-    return {field: {"$eq": value} for field, value in values.items()}
+def _test_for(effect: Effect, path: Path) -> Document | None:
+    """Return a filter for what an operation leaves in a field; None if that depends on the data."""
+    field = ".".join(path)
+    for value in effect.values_at(path):
+        return {field: {"$eq": value}}
+    is_removed = any(
+        contains(change.path, path)
+        and (change.operator == "$unset" or (change.operator == "$set" and len(path) == 1))
+        for change in effect.changes_to(path)
+    )
+    # An element that is removed from an array becomes null.
+    return {field: {"$exists": False}} if is_removed and not any(map(str.isdigit, path)) else None

@@ -33,23 +33,23 @@ def check_upserts(resend: Resend) -> Steps[None]:
         if each.kind == "update" and each.statement.get("upsert")
     }
     for upsert in by_shape.values():
-        if not (yield from _is_targeted(resend, upsert.namespace, upsert.statement)):
+        if not (yield from _target_of(resend, upsert.namespace, upsert.statement)):
             raise UnsafeResendError(
                 "the cluster can apply an upsert twice unless its filter has the whole shard key: "
                 "add the shard key, or run the write in a handler with @app.once"
             )
 
 
-def has_shard_key(resend: Resend, namespace: Namespace, query: Document) -> Steps[bool]:
-    """Return whether a filter is known to lead to one shard; any does if nothing is sharded."""
+def shard_for(resend: Resend, namespace: Namespace, query: Document) -> Steps[str | None]:
+    """Return the one shard that a filter is known to lead to. Any does if nothing is sharded."""
     statement = {"q": query, "collation": {"locale": "simple"}}
     try:
-        return (yield from _is_targeted(resend, namespace, statement))
+        return (yield from _target_of(resend, namespace, statement))
     except UnsafeResendError:  # before 7.1, mongos rejects an upsert without the shard key
-        return False
+        return None
 
 
-def _is_targeted(resend: Resend, namespace: Namespace, upsert: Document) -> Steps[bool]:
+def _target_of(resend: Resend, namespace: Namespace, upsert: Document) -> Steps[str | None]:
     """Ask for the plan, because the `readWrite` role may not look up the shard key."""
     statement = {"q": upsert["q"], "u": NO_CHANGE, "upsert": True}
     if "collation" in upsert:
@@ -58,8 +58,9 @@ def _is_targeted(resend: Resend, namespace: Namespace, upsert: Document) -> Step
     explain = {"explain": update, "verbosity": "queryPlanner"}
     reply = yield from resend.probe(namespace.database, explain, same_txn_number=False)
     plan = reply.get("queryPlanner", {}).get("winningPlan", {})
+    shards = plan.get("shards", ())
     # The input stage is the first phase, which searches the shards.
-    return len(plan.get("shards", ())) == 1 and "inputStage" not in plan
+    return shards[0]["shardName"] if len(shards) == 1 and "inputStage" not in plan else None
 
 
 def _shape(value: object) -> Hashable:

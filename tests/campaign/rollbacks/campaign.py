@@ -6,7 +6,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -33,6 +33,7 @@ from tests.campaign.rollbacks.services import Service
 from tests.campaign.rollbacks.writes import WriteRun
 from tests.support import PATIENCE, eventually, random_name
 from tests.support.broker import Broker
+from tests.support.rollback import RollbackSet
 
 _ROLLBACKS_PER_BATCH = 10
 _LIBRARIES = ("saferetry", "pymongo")
@@ -117,6 +118,7 @@ class _BatchRun:
         self._name = random_name(batch.name)  # the broker may be one that outlives the campaign
         self._dead_letters = f"{self._name}.dead"
         self._futures: list[Future] = []
+        self._sinks: list[Future] = []
         self._migration: Future | None = None
         self._writes = {
             (case.number, library): WriteRun(case, f"{batch.name}/{case.number}/{library}")
@@ -203,16 +205,21 @@ class _BatchRun:
             start, end = plan.black_hole
             self._start_at(start, partial(deployment.relay.open_black_hole, end - start))
 
-        clock.start(deployment.replica_set.lag)
+        clock.start(partial(deployment.on_each, plan.shards, RollbackSet.lag))
         clock.sleep_until(plan.lag_end)
         if not plan.rolls_back:
-            deployment.replica_set.catch_up()
+            deployment.on_each(plan.shards, RollbackSet.catch_up)
             fault_counts["catch-ups"] += 1
-        elif deployment.replica_set.roll_back():
+        elif rollbacks := sum(deployment.on_each(plan.shards, RollbackSet.roll_back)):
             fault_counts["rollbacks"] += 1
+            fault_counts["rollbacks of both shards"] += rollbacks == 2
 
     def _wait_for_stragglers(self) -> None:
-        """Let most cases finish. On a slow machine they would pile up, and only ever time out."""
+        """Let most cases finish. On a slow machine they would pile up, and only ever time out.
+
+        Large sinks all finish, or the next lag would end nearly every one of them with an error.
+        """
+        wait(self._sinks)
         with suppress(AssertionError):
             eventually(
                 lambda: sum(not future.done() for future in self._futures) <= _MAX_STRAGGLERS,
@@ -224,7 +231,9 @@ class _BatchRun:
         if isinstance(case, WriteCase):
             for library in _LIBRARIES:
                 run = self._writes[case.number, library]
-                self._start_at(case.start, partial(service.write, run, library))
+                future = self._start_at(case.start, partial(service.write, run, library))
+                if case.sink:
+                    self._sinks.append(future)
             return
         run = self._handlers[case.number]
         if case.rival_start is not None:
@@ -281,10 +290,13 @@ class _BatchRun:
             report.outcomes[f"{library} {'acknowledged' if is_complete else 'unknown'}"] += 1
             report.errors.update(f"{library} {name}" for name in run.errors)
             problem = run.find_problem(stored, had_late_copy=run.prefix.encode() in late_copies)
+            if run.case.sink:
+                verdict = "wrong" if problem else "right" if is_complete else "error"
+                report.outcomes[f"sink with {run.case.sink}: {library} {verdict}"] += 1
             if problem is None:
                 continue
             when = "after a redelivery" if run.errors else "at the first delivery"
-            kind = f"{run.case.program}: acknowledged {when}, but not stored"
+            kind = f"{run.case.sink or run.case.program}: acknowledged {when}, but not stored"
             wrong = report.wrong_with_pymongo if library == "pymongo" else report.wrong
             wrong.append((kind, self._describe(run.case, problem)))
 
@@ -326,7 +338,7 @@ class _RoundClock:
         self._zero_before_lag: Future[float] = Future()
         self._zero_during_lag: Future[float] = Future()
 
-    def start(self, begin_lag: Callable[[], None]) -> None:
+    def start(self, begin_lag: Callable[[], object]) -> None:
         """Run the round up to the start of its lag."""
         self._zero_before_lag.set_result(time.monotonic())
         time.sleep(self._lag_start)

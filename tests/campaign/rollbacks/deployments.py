@@ -1,4 +1,4 @@
-"""The servers: a replica set, one with an arbiter, or a cluster whose shard "a" has three members.
+"""The servers: a replica set, one with an arbiter, or a cluster of two three-member shards.
 
 On the cluster, saferetry's collections are on shard "a" in the database `own_a`, on shard "b" in
 `own_b`, and sharded in `own_spread`. The cases' unsharded collection is on shard "a".
@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 
 import pymongo
@@ -41,7 +43,6 @@ class Deployment:
         fault_counts: Incremented for each fault that was observed.
 
     Attributes:
-        replica_set: The members that lag and roll back.
         relay: Leads to the servers that clients connect to.
         client: A plain PyMongo client with `w=majority`.
         may_migrate_during_lag: False for servers that can then tear a transaction, with any client.
@@ -52,15 +53,15 @@ class Deployment:
         self._fault_counts = fault_counts
         if self.is_sharded:
             # Each timeout costs a new connection, and a login would cost more than most cases.
-            cluster = stack.enter_context(ShardedCluster(["a"], _PARAMETERS, requires_login=False))
-            self.replica_set = cluster.shard_sets["a"]
+            cluster = stack.enter_context(ShardedCluster("ab", _PARAMETERS, requires_login=False))
+            self._replica_sets = cluster.shard_sets
             self.client = MongoClient(cluster.uri(), w="majority")
             servers = cluster.routers
         else:
             members = RollbackSet(arbiter=topology == "arbiter", parameters=_PARAMETERS)
-            self.replica_set = stack.enter_context(members)
-            self.client = MongoClient(self.replica_set.uri, w="majority")
-            servers = self.replica_set.members
+            self._replica_sets = {members.name: stack.enter_context(members)}
+            self.client = MongoClient(members.uri, w="majority")
+            servers = members.members
         stack.enter_context(self.client)
         self.may_migrate_during_lag = self.client.server_info()["versionArray"][:2] <= [8, 0]
         self._relay_ports = {server.port: reserve_port() for server in servers}
@@ -76,7 +77,14 @@ class Deployment:
         hosts = ",".join(f"127.0.0.1:{port}" for port in ports)
         if self.is_sharded:
             return f"mongodb://{hosts}/"
-        return f"mongodb://{hosts}/?replicaSet={self.replica_set.name}"
+        [name] = self._replica_sets
+        return f"mongodb://{hosts}/?replicaSet={name}"
+
+    def on_each(self, shards: Iterable[str], action: Callable[[RollbackSet], object]) -> list:
+        """Act on these shards at once, or else on the replica set, and return the results."""
+        names = shards if self.is_sharded else self._replica_sets
+        with ThreadPoolExecutor() as pool:
+            return list(pool.map(action, [self._replica_sets[name] for name in names]))
 
     def move_chunk(self) -> None:
         """Move a random chunk off the shard that has more. Lag and rollbacks can prevent it."""

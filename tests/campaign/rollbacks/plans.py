@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import count, cycle, islice
 
@@ -13,7 +13,22 @@ COLLECTIONS = ("spread", "local")  # on a sharded cluster, only the first is sha
 HOT_DOCUMENTS = 2
 MAX_LAG = 3.0  # seconds by default; several of the shorter retry budgets
 
-_PROFILES = 6
+# The kinds of statements that each sink sends, with repeated keys and in one call.
+SINKS = {
+    "whole $set": ["upsert"],
+    "partial $set": ["upsert", "annotate"],
+    "replacements": ["replace"],
+    "$inc": ["count"],
+    "$inc beside $set": ["count and set", "count", "upsert"],
+    "$setOnInsert": ["create or set"],
+    "change feed": ["replace", "replace", "upsert", "annotate", "annotate", "delete"],
+    "newer wins": ["set if newer"],
+    "newer wins by pipeline": ["keep newer"],
+}
+
+_PROFILES = 6  # beside that of the sinks
+_SINK_CASES = 3  # in each round
+_SINK_LENGTHS = (50, 50, 100, 100, 100, 500)
 _WRITE_CASES = 14  # in each round
 _HANDLER_CASES = {"once": 5, "topic": 7, "redrive": 1}  # in each round
 _CALM_SECONDS = 0.4  # before the lag of each round, in which the first cases begin
@@ -59,6 +74,7 @@ class Program(StrEnum):
     SINK = "sink"  # blind upserts and deletes; after an error it polls again, and may get more
     INSERTS = "inserts"  # likewise, with inserts whose duplicate key errors it catches
     OVERLAPPING = "overlapping"  # statements that depend on each other; an error ends it
+    LARGE_SINK = "large sink"  # one of `SINKS`; an error ends it
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +116,7 @@ class WriteCase(Case):
         call_size: How many statements a call takes.
         growth: How many more it takes after each error.
         uses_client_bulk: Whether to prefer `MongoClient.bulk_write` to the collection's.
+        sink: Its name in `SINKS`, if it is one of those.
     """
 
     program: Program
@@ -108,6 +125,7 @@ class WriteCase(Case):
     call_size: int
     growth: int
     uses_client_bulk: bool
+    sink: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,6 +162,7 @@ class Round:
 
     Attributes:
         rolls_back: Whether the lag ends in a rollback, or else the secondaries catch up.
+        shards: Which of them lag, on a sharded cluster.
         black_hole: When one begins and ends, if there is one.
         moves_chunk: Whether a chunk migration begins, on a sharded cluster.
     """
@@ -151,6 +170,7 @@ class Round:
     lag_start: float
     lag_end: float
     rolls_back: bool
+    shards: str
     black_hole: tuple[float, float] | None
     moves_chunk: bool
     cases: list[Case]
@@ -220,7 +240,15 @@ def _draw_profiles(rng: random.Random) -> list[Profile]:
                 is_async=asynchronous[index],
             )
         )
-    return profiles
+    # It waits long for a reply, but not for a majority. So mongos goes on with its writes during
+    # the lag, and one send can straddle the failover.
+    patient = replace(
+        rng.choice(profiles),
+        client_options={"socketTimeoutMS": 10_000, "wTimeoutMS": rng.choice((400, 800))},
+        settings={"retry_ms": 20_000, "handler_retry_ms": 30_000},
+        is_relayed=True,
+    )
+    return [*profiles, patient]
 
 
 def _draw_round(
@@ -248,6 +276,9 @@ def _draw_round(
     # The command that redrives has an event loop of its own, which a shared client cannot use.
     synchronous = [index for index in everyone if not profiles[index].is_async]
     cases: list[Case] = [_draw_write_case(rng, draw_common(everyone)) for _ in range(_WRITE_CASES)]
+    for _ in range(_SINK_CASES):
+        candidates = everyone if rng.random() < 0.25 else everyone[-1:]
+        cases.append(draw_sink_case(rng, rng.choice(list(SINKS)), draw_common(candidates)))
     for delivery, amount in _HANDLER_CASES.items():
         candidates = synchronous if delivery == "redrive" else everyone
         cases += [_draw_handler_case(rng, delivery, draw_common(candidates)) for _ in range(amount)]
@@ -257,6 +288,7 @@ def _draw_round(
         lag_start=_CALM_SECONDS,
         lag_end=lag_end,
         rolls_back=rolls_back,
+        shards=rng.choice(("a", "a", "b", "ab", "ab")),
         black_hole=rng.choice([None, (hole_start, hole_start + rng.uniform(0.2, 1.0))]),
         moves_chunk=rng.random() < 0.3,
         cases=cases,
@@ -264,7 +296,7 @@ def _draw_round(
 
 
 def _draw_write_case(rng: random.Random, common: dict) -> WriteCase:
-    program = rng.choices(list(Program), weights=(5, 2, 3))[0]
+    program = rng.choices((Program.SINK, Program.INSERTS, Program.OVERLAPPING), (5, 2, 3))[0]
     length = rng.choice((1, 2, 3) if program is Program.INSERTS else (2, 3, 4, 6, 10, 20))
     keys = rng.choice((max(1, length // 3), length, 10 * length))
     chosen = [rng.randrange(keys) for _ in range(length)]
@@ -292,6 +324,32 @@ def _draw_write_case(rng: random.Random, common: dict) -> WriteCase:
         call_size=rng.choice((length, max(1, length - 1), max(1, length // 2), min(2, length))),
         growth=rng.randrange(4),
         uses_client_bulk=rng.random() < 0.2,
+    )
+
+
+def draw_sink_case(rng: random.Random, sink: str, common: dict) -> WriteCase:
+    """Return one poll of a sink. Many of its statements repeat a stored value, or are stale."""
+    length = rng.choice(_SINK_LENGTHS)
+    keys = rng.choice((1, 10, 10, 50, 50, length))
+    has_versions = sink.startswith("newer wins")
+    statements = [
+        Statement(
+            rng.choice(SINKS[sink]),
+            rng.randrange(keys),
+            rng.randrange(2 * _VALUES) + (position // keys if has_versions else 0),
+        )
+        for position in range(length)
+    ]
+    stored = [key for key in range(keys) if has_versions or rng.random() < 0.5]
+    return WriteCase(
+        **common,
+        program=Program.LARGE_SINK,
+        initial={key: rng.randrange(_VALUES) for key in stored},
+        statements=statements,
+        call_size=length,
+        growth=0,
+        uses_client_bulk=rng.random() < 0.3,
+        sink=sink,
     )
 
 

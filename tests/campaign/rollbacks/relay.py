@@ -19,9 +19,23 @@ from tests.campaign.awaiting import LoopThread
 from tests.campaign.network import read_message
 
 _LOST_REPLY_SHARE = 0.02
+_LOST_SLOW_REPLY_SHARE = 0.7  # as when a load balancer drops a connection that seems idle
+_SLOW = 1.5  # seconds
 _MAX_RETRANSMISSION_DELAY = 1.5  # seconds after the end of a black hole
 _PR_SET_PDEATHSIG = 1
 _WRITE_MARKER = b"txnNumber\0"  # in retryable writes and in all commands of a transaction
+
+
+class _Link:
+    """A connection, with the time at which its current command was sent if that is a write."""
+
+    write_sent: float | None = None
+
+    def loses_reply(self) -> bool:
+        if self.write_sent is None:
+            return False
+        is_slow = time.monotonic() - self.write_sent > _SLOW
+        return random.random() < (_LOST_SLOW_REPLY_SHARE if is_slow else _LOST_REPLY_SHARE)
 
 
 class Relay:
@@ -69,34 +83,35 @@ class Relay:
         task.add_done_callback(self._tasks.discard)
         with contextlib.closing(client), contextlib.suppress(OSError, asyncio.CancelledError):
             replies, server = await asyncio.open_connection("127.0.0.1", target)
-            loses_reply = asyncio.Event()
+            link = _Link()
             with contextlib.closing(server):
                 await asyncio.gather(
-                    self._forward_requests(requests, server, loses_reply),
-                    self._forward_replies(replies, client, loses_reply),
+                    self._forward_requests(requests, server, link),
+                    self._forward_replies(replies, client, link),
                 )
 
     async def _forward_requests(
-        self, requests: StreamReader, server: StreamWriter, loses_reply: asyncio.Event
+        self, requests: StreamReader, server: StreamWriter, link: _Link
     ) -> None:
         while message := await read_message(requests):
+            link.write_sent = None
             if _WRITE_MARKER in message:
                 if (remaining := self._hole_ends - time.monotonic()) > 0:
                     await asyncio.sleep(remaining + random.uniform(0, _MAX_RETRANSMISSION_DELAY))
                     if requests.at_eof():
                         self._late_copies.append(message)
-                elif random.random() < _LOST_REPLY_SHARE:
-                    loses_reply.set()
+                else:
+                    link.write_sent = time.monotonic()
             server.write(message)
         # A full close could discard a request that the server has not read yet.
         server.write_eof()
 
     async def _forward_replies(
-        self, replies: StreamReader, client: StreamWriter, loses_reply: asyncio.Event
+        self, replies: StreamReader, client: StreamWriter, link: _Link
     ) -> None:
         with contextlib.closing(client):
             while message := await read_message(replies):
-                if loses_reply.is_set():
+                if link.loses_reply():
                     self._lost_replies += 1
                     return
                 client.write(self._with_own_addresses(message))

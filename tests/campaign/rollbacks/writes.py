@@ -20,6 +20,9 @@ from tests.campaign.rollbacks.plans import Program, Statement, WriteCase
 _DUPLICATE_KEY = 11000
 _REDELIVERY_PAUSE = 0.2  # seconds
 _MAX_ERRORS = 8
+_FIELDS = ("v", "n", "note", "created")
+_ENDED_BY_AN_ERROR = (Program.OVERLAPPING, Program.LARGE_SINK)
+_INCREMENTS = ("inc", "count", "count and set")
 
 # The fields of a document that statements change, or None if it does not exist.
 State = dict[str, int] | None
@@ -55,7 +58,7 @@ class WriteRun:
                 await self._call(client, statements)
             except (PyMongoError, RetryRefusedError) as exc:
                 self.errors.append(name_of(exc))
-                is_final = case.program is Program.OVERLAPPING or isinstance(exc, RetryRefusedError)
+                is_final = case.program in _ENDED_BY_AN_ERROR or isinstance(exc, RetryRefusedError)
                 if is_final or len(self.errors) == _MAX_ERRORS:
                     return
                 size += case.growth
@@ -72,7 +75,7 @@ class WriteRun:
         """
         for key in sorted({statement.key for statement in self.case.statements}):
             document = stored.get(self._id(key))
-            found = document and {name: document[name] for name in ("v", "n") if name in document}
+            found = document and {name: document[name] for name in _FIELDS if name in document}
             if not self._is_possible(key, found, had_late_copy=had_late_copy):
                 expected = self._states(key, self.acknowledged)[-1]
                 return f"key {key} is {found} instead of {expected}, after the errors {self.errors}"
@@ -87,9 +90,9 @@ class WriteRun:
         is_unknown = len(sent) >= len(acknowledged)
         # A copy that nobody waits for may run after later statements, with either library.
         may_be_reordered = len(sent) > 1 and (had_late_copy or bool(self.errors))
-        if case.program is not Program.OVERLAPPING:
+        if case.program not in _ENDED_BY_AN_ERROR:
             return (is_unknown or may_be_reordered) and found in self._written(key, sent)
-        increments = sum(each.key == key and each.kind == "inc" for each in case.statements)
+        increments = sum(each.key == key and each.kind in _INCREMENTS for each in case.statements)
         is_once_at_most = (found or {}).get("n", 0) <= increments
         return (is_unknown or (len(sent) > 1 and had_late_copy)) and is_once_at_most
 
@@ -124,11 +127,18 @@ class WriteRun:
             document = self._document(statement.key, value)
             query = {"alias" if statement.is_by_alias else "_id": document["_id"]}
             fields = {"alias": document["alias"], "v": value}
+            newer = {"$cond": [{"$lt": ["$v", value]}, fields | query, "$$ROOT"]}
+            upserts = {
+                "upsert": {"$set": fields},
+                "annotate": {"$set": {"note": value}},
+                "count": {"$inc": {"n": 1}},
+                "count and set": {"$inc": {"n": 1}, "$set": fields},
+                "create or set": {"$set": fields, "$setOnInsert": {"created": value}},
+                "keep newer": [{"$replaceWith": newer}],
+            }
             match statement.kind:
                 case "insert":
                     yield InsertOne(document, **options)
-                case "upsert":
-                    yield UpdateOne(query, {"$set": fields}, upsert=True, **options)
                 case "replace":
                     yield ReplaceOne(query, fields, upsert=True, **options)
                 case "delete":
@@ -137,8 +147,12 @@ class WriteRun:
                     yield UpdateOne(query, {"$set": {"v": value}}, **options)
                 case "advance":
                     yield UpdateOne({**query, "v": value}, {"$set": {"v": value + 1}}, **options)
+                case "set if newer":
+                    yield UpdateOne({**query, "v": {"$lt": value}}, {"$set": fields}, **options)
                 case "inc":
                     yield UpdateOne(query, {"$inc": {"n": 1}}, **options)
+                case kind:
+                    yield UpdateOne(query, upserts[kind], upsert=True, **options)
 
     def _id(self, key: int) -> str:
         return f"{self.prefix}/{key}"
@@ -175,6 +189,15 @@ def _apply(statement: Statement, state: State) -> State:
             return state or {"v": value}
         case "upsert":
             return {**(state or {}), "v": value}
+        case "annotate":
+            return {**(state or {}), "note": value}
+        case "count" | "count and set":
+            assigned = {} if statement.kind == "count" else {"v": value}
+            return {**(state or {}), **assigned, "n": (state or {}).get("n", 0) + 1}
+        case "create or set":
+            return {**(state or {"created": value}), "v": value}
+        case "set if newer" | "keep newer":  # on documents that exist, and have no other field
+            return {"v": max(state["v"], value)}
         case "replace":
             return {"v": value}
         case "set" if state:
