@@ -171,6 +171,12 @@ BATCHES: dict[str, Callable[[Any, int], Any]] = {
         {"type": "click", "at": now()} for _ in range(3)
     ),
     "the lines of another order": lambda c, _: c.insert_many([{"order": ObjectId(), "sku": 1}]),
+    "a push of another document's id": lambda c, _: c.bulk_write(
+        [UpdateOne({"_id": 1}, {"$push": {"inbox": {"message": ObjectId()}}})]
+    ),
+    "a push of an element from before the failure": lambda c, k: c.bulk_write(
+        [UpdateOne({"_id": 1}, {"$push": {"inbox": {"_id": EARLIER_IDS[k]}}})]
+    ),
     "a later time in the filter": lambda c, _: c.bulk_write(
         [UpdateOne({"due": {"$lt": now()}}, INCREMENT)]
     ),
@@ -381,6 +387,32 @@ async def test_another_thread_ends_the_refusal_only_by_starting_afresh(
         await assert_refused(store, lambda: write(orders))
         await asyncio.to_thread(related, client.shop[store.name])
     assert (await done(write(orders))).acknowledged
+
+
+@pytest.mark.parametrize(
+    "write",
+    [load, each(lambda k: UpdateOne({"sku": k}, INCREMENT, upsert=True))],
+    ids=["inserts", "upserts"],
+)
+async def test_load_that_never_arrived_may_follow_a_delete_that_finds_nothing(
+    store: Store, write: Write
+) -> None:
+    orders = store.orders(retry_ms=0)
+    store.proxy.arm(b"sku", mode="cut", times=100)
+    assert await attempt(lambda: write(orders)) == ["AutoReconnect"]
+    store.proxy.recover()
+    assert (await done(orders.delete_many({"sku": {"$exists": True}}))).deleted_count == 0
+    await done(write(orders))
+    assert store.values("sku").count(None) == len(store.values()) - 3
+
+
+async def test_delete_that_finds_nothing_does_not_cancel_one_that_did(store: Store) -> None:
+    orders = await fail_after_sending(store, lambda c: c.update_many({}, INCREMENT))
+    await done(orders.delete_many({"t": 2}))
+    await assert_refused(store, lambda: orders.update_many({}, INCREMENT))
+    for _ in range(2):
+        await done(orders.delete_many({"t": 1}))
+    await done(orders.update_many({}, INCREMENT))
 
 
 async def test_repetition_is_sent_only_inside_repeatable(store: Store) -> None:

@@ -27,7 +27,7 @@ _LOCAL_OPERATORS = {
     *("$set", "$unset", "$setOnInsert", "$currentDate", "$inc", "$mul", "$min", "$max", "$bit"),
     *("$push", "$pop", "$addToSet", "$pull", "$pullAll"),
 }
-_COMPARISONS = {"$lt": operator.lt, "$lte": operator.le, "$gt": operator.gt, "$gte": operator.ge}
+COMPARISONS = {"$lt": operator.lt, "$lte": operator.le, "$gt": operator.gt, "$gte": operator.ge}
 _ORDERED_TYPES = (int | float, dt.datetime, ObjectId, Timestamp)  # no collation affects them
 
 
@@ -199,6 +199,6 @@ def _holds(condition: Any, value: Any) -> bool | None:
     is_comparable = not any(isinstance(each, bool) for each in (value, operand)) and any(
         isinstance(value, kind) and isinstance(operand, kind) for kind in _ORDERED_TYPES
     )
-    if name in _COMPARISONS and is_comparable and (value <= operand or value > operand):  # no NaN
-        return bool(_COMPARISONS[name](value, operand))
+    if name in COMPARISONS and is_comparable and (value <= operand or value > operand):  # no NaN
+        return bool(COMPARISONS[name](value, operand))
     return None

@@ -306,7 +306,12 @@ def _supersedes(following: Effect, gap: Effect) -> bool:
 
     That is so for a newer version that is stored on the condition that it is newer.
     """
-    is_overwritten = all(following.overwrites(change.path) for change in gap.changes)
+    is_overwritten = all(
+        following.overwrites(path)
+        # A change to another element of an array may depend on the gap's padding.
+        and all(each.overwrites(each.path) for each in following.changes_to(path))
+        for path, _, _ in gap.changes
+    )
     return is_overwritten and gap.establishes(following.conditions)
 
 

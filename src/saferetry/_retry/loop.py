@@ -49,7 +49,7 @@ from saferetry._driver.types import Address, AnySession, Command, Document
 from saferetry._retry.client_state import ClientState
 from saferetry._retry.earlier_copies import check_no_copy_is_running
 from saferetry._retry.max_time import TimeLimit, may_be_limited
-from saferetry._retry.multi_write import MultiWrite, multi_write_of
+from saferetry._retry.multi_write import MultiWrite, multi_write_of, note_result
 from saferetry._retry.no_ops import OrderedCommand
 from saferetry._retry.outcome import (
     has_written,
@@ -161,6 +161,7 @@ class RetryLoop(CommandObserver):
                 bulk = self._operation.bulk
                 if bulk is not None and (error := deferred_error(bulk)):
                     yield from self._give_up(error)
+                note_result(self._operation, result)
                 return result
 
     def _run_longer(self) -> Any:

@@ -14,7 +14,7 @@ import asyncio
 import threading
 import weakref
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Any
 
@@ -56,9 +56,12 @@ class _FailedWrite:
     namespaces: set[Namespace]
     statements: FailedStatements
     accumulates: bool  # otherwise a repetition does harm only by inserting under other `_id`s
+    may_insert: bool
     thread: threading.Thread
     task: weakref.ref[asyncio.Task[Any]] | None
     expires: float  # monotonic time
+    # One entry for each later delete that may have removed its documents. Any ends the refusal.
+    deletes: list[None] = field(default_factory=list)
 
     @property
     def applies_to_caller(self) -> bool:
@@ -96,13 +99,30 @@ def forget_removed(operation: Operation) -> None:
     """Forget the failed writes to a collection that an operation deletes from, or drops.
 
     Only the server knows which documents a filter matches. An application that has deleted its
-    partial load, and is then refused the new one, would be left with nothing.
+    partial load, and is then refused the new one, would be left with nothing. That holds also if
+    the delete finds nothing, since the load may never have arrived. But if the write can only have
+    updated documents, `note_result` can restore the refusal.
     """
     if not _failures or (removal := operation.removal) is None:
         return
     for failed in _recent_failures():
-        if failed.is_undone_by(removal):
+        if not failed.is_undone_by(removal):
+            continue
+        if failed.may_insert or removal.extent == "all":
             _failures.discard(failed)
+        else:
+            failed.deletes.append(None)
+
+
+def note_result(operation: Operation, result: Any) -> None:
+    """Take back what `forget_removed` has assumed, if a delete has removed nothing."""
+    if not _failures or (removal := operation.removal) is None or removal.extent == "all":
+        return
+    if result.get("n") if operation.bulk is None else has_written(operation.bulk):
+        return
+    for failed in _recent_failures():
+        if failed.deletes and failed.is_undone_by(removal):
+            failed.deletes.pop()
 
 
 def multi_write_of(operation: Operation, command: Document) -> MultiWrite | None:
@@ -151,6 +171,7 @@ class MultiWrite:
         for failed in _recent_failures():
             if (
                 failed.namespaces == namespaces
+                and not failed.deletes
                 and failed.applies_to_caller
                 and failed.statements.are_repeated_by(
                     self._writes, self._let, operation.codec_options
@@ -226,6 +247,9 @@ class MultiWrite:
                 self._writes, self._let, operation.codec_options, self._started
             ),
             accumulates=has_accumulated,
+            may_insert=any(
+                each.kind == "insert" or each.statement.get("upsert") for each in applied
+            ),
             thread=threading.current_thread(),
             task=None if task is None else weakref.ref(task),
             expires=clock.monotonic() + REFUSAL_WINDOW,

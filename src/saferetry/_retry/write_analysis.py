@@ -7,11 +7,14 @@ data that only the server has, so any sign that an update guards itself is belie
 
 from __future__ import annotations
 
+import datetime as dt
 from collections.abc import Iterable, Iterator, Mapping
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
+from saferetry._base import clock
 from saferetry._driver.bulk import Namespace, WriteOperation
 from saferetry._driver.types import Document
+from saferetry._retry.effects import COMPARISONS
 
 _Path: TypeAlias = tuple[str, ...]  # the parts of a field's name, without array positions
 
@@ -23,8 +26,8 @@ _ARITHMETIC = frozenset(
     {"$add", "$subtract", "$multiply", "$divide", "$sum", "$dateAdd", "$dateSubtract"}
 )
 _ACCUMULATING_EXPRESSIONS = _ARITHMETIC | {"$concat", "$concatArrays"}
-_RANGE_OPERATORS = frozenset({"$gt", "$gte", "$lt", "$lte"})
-_LOGICAL_OPERATORS = ("$and", "$or", "$nor")
+_STORING_OPERATORS = ("$set", "$min", "$max", "$addToSet")  # each can leave its operand
+_UNKNOWN = object()  # in place of the value that a change leaves
 _MALFORMED = (AttributeError, LookupError, RecursionError, TypeError)
 
 
@@ -61,19 +64,34 @@ def accumulates(write: WriteOperation) -> bool:
 
 
 def _changes(update: Document | list[Document]) -> Iterator[tuple[_Path, bool, object]]:
-    """Yield each field that an update changes, whether by its former value, and the operand."""
+    """Yield each field that an update changes, whether by its former value, and the new value."""
     if isinstance(update, Mapping):
         for operator, fields in update.items():
             if operator.startswith("$") and operator != "$setOnInsert":
                 for name, value in fields.items():
-                    yield _path(name), _is_relative_operator(operator, value), value
+                    yield (
+                        _path(name),
+                        _is_relative_operator(operator, value),
+                        _stored(operator, value),
+                    )
         return
     for stage in update:
         for name, value in (stage.get("$set") or stage.get("$addFields") or {}).items():
-            yield _path(name), _is_relative_expression(_path(name), value), value
+            stored = _now() if value == "$$NOW" else value
+            yield _path(name), _is_relative_expression(_path(name), value), stored
         removed = stage.get("$unset", ())
         for name in [removed] if isinstance(removed, str) else removed:
-            yield _path(name), False, ""
+            yield _path(name), False, _UNKNOWN
+
+
+def _stored(operator: str, operand: object) -> object:
+    if operator == "$currentDate":
+        return _now()
+    return operand if operator in _STORING_OPERATORS else _UNKNOWN
+
+
+def _now() -> dt.datetime:
+    return dt.datetime.fromtimestamp(clock.since_epoch(), dt.UTC)
 
 
 def _is_relative_operator(operator: str, operand: Document) -> bool:
@@ -101,9 +119,10 @@ def _references(expression: object) -> Iterator[_Path]:
 def _conditions(query: Document, prefix: _Path = ()) -> Iterator[tuple[_Path, object]]:
     """Yield each field that a filter tests, with the condition."""
     for name, condition in query.items():
-        if name in _LOGICAL_OPERATORS:
+        if name in ("$and", "$or", "$nor"):
             for clause in condition:
-                yield from _conditions(clause, prefix)
+                for path, part in _conditions(clause, prefix):
+                    yield path, {"$not": part} if name == "$nor" else part
         elif name == "$expr":
             yield from ((path, condition) for path in _references(condition))
         elif isinstance(condition, Mapping) and "$elemMatch" in condition:
@@ -112,13 +131,30 @@ def _conditions(query: Document, prefix: _Path = ()) -> Iterator[tuple[_Path, ob
             yield prefix + _path(name), condition
 
 
-def _may_end_match(condition: object, operand: object, *, is_relative: bool) -> bool:
+def _may_end_match(condition: Any, value: object, *, is_relative: bool) -> bool:
     """Return whether a change to a field is the kind that makes a condition on it false."""
-    if not is_relative:
-        return condition not in (operand, {"$eq": operand})
-    # A version or a marker stops the second run; a bound such as a sufficient balance does not.
-    is_bound = isinstance(condition, Mapping) and condition.keys() <= _RANGE_OPERATORS
-    return not (is_bound or condition == {"$exists": True})
+    if is_relative:
+        # A version or a marker stops the second run; a bound such as a sufficient balance does not.
+        return not (_is_bound(condition) or condition == {"$exists": True})
+    if not _is_bound(condition):
+        return condition not in (value, {"$eq": value})
+    try:
+        return not all(
+            COMPARISONS[name](_in_utc(value), _in_utc(bound)) for name, bound in condition.items()
+        )
+    except TypeError:  # a bound matches only values of its own type
+        return True
+
+
+def _is_bound(condition: object) -> bool:
+    return isinstance(condition, Mapping) and condition.keys() <= COMPARISONS.keys()
+
+
+def _in_utc(value: object) -> object:
+    """Return a value in which a naive time is in UTC, as the driver takes it."""
+    if isinstance(value, dt.datetime) and value.tzinfo is None:
+        return value.replace(tzinfo=dt.UTC)
+    return value
 
 
 def _path(name: str) -> _Path:

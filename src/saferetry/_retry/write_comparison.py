@@ -1,8 +1,9 @@
 """Recognises the repetition of a failed write, although a retry loop rebuilds its statements.
 
 Statements are compared whole and in order. Two values may differ only if the second was evidently
-generated after the failure: it is a reading of the clock, or an inserted document's ObjectId that
-this process has made. A UUID, or an earlier time, may as well come from the data.
+generated after the failure: it is a reading of the clock, or an ObjectId that this process has made
+as the `_id` of an inserted document or of an array's element. A UUID, an earlier time, or an
+ObjectId in any other field may as well come from the data.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import datetime as dt
 import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import zip_longest
 from typing import Any
 
 import bson
@@ -26,6 +28,7 @@ _NEAR = 120.0  # seconds around a failed call in which an attempt may have read 
 _TIME_UNITS = (1, 10**3, 10**6, 10**9)  # per second
 _PRECISION = 0.001  # seconds; times are often cut to BSON's milliseconds
 _TIME = bson.MinKey()  # takes the place of a time in a digest
+_NEW_ID = bson.MaxKey()  # likewise, of an element's `_id`
 
 # An ObjectId is four bytes of time, five that identify the process, and a counter of three.
 _PROCESS = slice(4, 9)
@@ -38,15 +41,17 @@ class _Fingerprint:
     """One statement.
 
     Attributes:
-        digest: a hash of all but the times and the `_id` below.
+        digest: a hash of all but the times and the `_id`s below.
         times: the Unix times in it that are near the failed call.
         own_id: the `_id` of an inserted document, if this process has generated it.
+        element_ids: such `_id`s of the documents that it stores in arrays.
         is_blank: whether it is an insert of nothing else.
     """
 
     digest: bytes
     times: tuple[float, ...]
     own_id: ObjectId | None
+    element_ids: tuple[ObjectId, ...]
     is_blank: bool
 
 
@@ -119,7 +124,12 @@ class FailedStatements:
         return (
             self._may_be_rebuilt
             and original.digest == later.digest
-            and (original.own_id == later.own_id or self._is_new_id(later.own_id))
+            and all(
+                before == after or self._is_new_id(after)
+                for before, after in zip_longest(
+                    (original.own_id, *original.element_ids), (later.own_id, *later.element_ids)
+                )
+            )
             and len(original.times) == len(later.times)
             and all(
                 before == after or self._is_new_time(after)
@@ -138,35 +148,47 @@ class FailedStatements:
         return is_after_failure and time <= clock.since_epoch() + _PRECISION
 
     def _fingerprint(self, write: WriteOperation, codec: CodecOptions[Any]) -> _Fingerprint:
-        """Take the times out of what a statement stores. What selects documents stays whole."""
+        """Take times and new ids out of what a statement stores. Its filter stays whole."""
         times: list[float] = []
+        ids: list[ObjectId] = []
         own_id = None
         content = dict(write.statement)
         try:
             if write.kind == "update":
-                content["u"] = self._without_times(content["u"], times)
+                content["u"] = self._masked(content["u"], times, ids)
             elif write.kind == "insert":
                 if _is_own(content.get("_id"), self._latest_id):
                     own_id = content.pop("_id")
                 content = {
-                    name: value if name == "_id" else self._without_times(value, times)
+                    name: value if name == "_id" else self._masked(value, times, ids)
                     for name, value in content.items()
                 }
         except RecursionError:
             # It cannot be encoded either. Its times were collected to an arbitrary depth.
-            content, times = {"is_too_deep": True}, []
+            content, times, ids = {"is_too_deep": True}, [], []
         digest = _digest([write.kind, *write.namespace, content], codec)
         is_blank = all(value is _TIME for value in content.values())
-        return _Fingerprint(digest, tuple(times), own_id, is_blank)
+        return _Fingerprint(digest, tuple(times), own_id, tuple(ids), is_blank)
 
-    def _without_times(self, value: object, times: list[float]) -> object:
-        """Return a value with `_TIME` for each time near the call, and append those to `times`."""
+    def _masked(
+        self, value: object, times: list[float], ids: list[ObjectId], *, is_element: bool = False
+    ) -> object:
+        """Return a value without the times near the call and its elements' own `_id`s.
+
+        They are appended to `times` and `ids`.
+        """
         if isinstance(value, Mapping):
-            return {name: self._without_times(part, times) for name, part in value.items()}
+            fields = dict(value)
+            if is_element and _is_own(fields.get("_id"), self._latest_id):
+                ids.append(fields["_id"])
+                fields["_id"] = _NEW_ID
+            if isinstance(pushed := fields.get("$push"), Mapping):
+                fields["$push"] = {name: [element] for name, element in pushed.items()}
+            return {name: self._masked(part, times, ids) for name, part in fields.items()}
         if isinstance(value, list | tuple):
-            if value and isinstance(value[0], int | float):
+            if len(value) > 1 and isinstance(value[0], int | float):
                 return value  # a vector, which would be slow to search
-            return [self._without_times(part, times) for part in value]
+            return [self._masked(part, times, ids, is_element=True) for part in value]
         for time in _as_times(value):
             if self._earliest <= time <= self._latest:
                 times.append(time)

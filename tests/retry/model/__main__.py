@@ -12,7 +12,7 @@ from tests.retry.model.calls import COVERED, LIMITS, run_model
 from tests.support import Mongod
 
 _VERDICTS = ("right", "error", "wrong")
-_PROGRESS = 25_000  # cases
+_PROGRESS = 15_000  # cases
 
 
 def main() -> int:

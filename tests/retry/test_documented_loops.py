@@ -1,0 +1,197 @@
+"""Each row of the manual's table of retry loops, and its remedy."""
+
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+
+import pytest
+from bson import ObjectId
+from pymongo import DeleteOne, InsertOne, UpdateOne
+from pymongo.errors import AutoReconnect, BulkWriteError
+
+from saferetry.errors import RetryRefusedError
+from tests.support import Fault
+from tests.support.service import sync_only
+
+PAGE = Path(__file__).parents[2] / "docs" / "retryable-writes.md"
+INCREMENT = {"$inc": {"n": 1}}
+START = datetime(2026, 1, 1, tzinfo=UTC)
+NOTHING = {"state": "expired"}
+DAY = timedelta(days=1)
+
+
+def now():
+    return datetime.now(UTC)
+
+
+def update(make_update, query=dict, **options):
+    """Return a try of `update_many` that builds its arguments anew."""
+    return lambda c: c.update_many(query(), make_update(), **options)
+
+
+def increment(query=dict, **options):
+    return update(lambda: INCREMENT, query, **options)
+
+
+def touch(condition, make_update):
+    return update(lambda: INCREMENT | make_update(), lambda: {"at": condition})
+
+
+def after(delete, write):
+    return lambda c: (delete(c), write(c))
+
+
+def in_new_thread(write):
+    def run(c):
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(write, c).result()
+
+    return run
+
+
+def delete_scratch(c):
+    c.insert_one({"_id": "scratch"})
+    c.delete_one({"_id": "scratch"})
+
+
+def merge(when_matched):
+    return lambda c: c.aggregate(
+        [{"$set": {"n": 1}}, {"$merge": {"into": c.name, "whenMatched": when_matched}}]
+    )
+
+
+def claim(query):
+    return lambda c: c.bulk_write([UpdateOne(query, {"$set": {"state": "run"}})])
+
+
+def with_duplicate(request):
+    def write(c):
+        with suppress(BulkWriteError):
+            c.bulk_write([request(), InsertOne({"_id": 0})])
+
+    return write
+
+
+# By the beginning of a row, tries of such a loop.
+LOOPS = {
+    "`$inc`, `$mul`": [
+        increment(),
+        update(lambda: {"$push": {"log": 1}}),
+        update(lambda: [{"$set": {"n": {"$add": ["$n", 1]}}}]),
+    ],
+    "Such an update with a new `now()`": [
+        update(lambda: {**INCREMENT, "$set": {"at": now()}}),
+        update(lambda: {"$push": {"log": {"_id": ObjectId(), "cents": 5}}}),
+        update(lambda: {"$push": {"log": {"$each": [{"_id": ObjectId(), "at": now()}]}}}),
+    ],
+    "Such an update whose filter has a bound": [
+        increment(lambda: {"n": {"$gte": 0}}),
+        touch({"$gte": START}, lambda: {"$set": {"at": now()}}),
+        touch({"$gte": START.replace(tzinfo=None)}, lambda: {"$max": {"at": now()}}),
+        touch({"$gte": START}, lambda: {"$currentDate": {"at": True}}),
+    ],
+    "Such an update without `upsert`": [
+        after(lambda c: c.delete_many(NOTHING), increment()),
+        after(lambda c: c.delete_one(NOTHING), increment()),
+        after(lambda c: c.bulk_write([DeleteOne(NOTHING)]), increment()),
+    ],
+    "Inserts that get new ObjectIds": [
+        lambda c: c.insert_many([{"sku": 1}]),
+        lambda c: c.insert_many([{"sku": 1, "lines": [{"_id": ObjectId()}]}]),
+    ],
+    "Such an update that also changes": [
+        update(lambda: {**INCREMENT, "$set": {"state": "paid"}}, lambda: {"state": "new"}),
+        update(lambda: {**INCREMENT, "$unset": {"t": 1}}, lambda: {"t": 1}),
+        update(lambda: {**INCREMENT, "$pull": {"log": 0}}, lambda: {"log": 0}),
+        update(lambda: {**INCREMENT, "$set": {"t": 2}}, lambda: {"$nor": [{"t": {"$gte": 2}}]}),
+        touch({"$lte": START}, lambda: {"$set": {"at": now()}}),
+    ],
+    "`$set` and the other operators": [update(lambda: {"$set": {"n": 5}}), claim({"_id": 1})],
+    "Inserts with the same `_id`s": [lambda c: c.insert_many([{"_id": 9}])],
+    "An update with a new `now()` in its filter": [increment(lambda: {"at": {"$lt": now()}})],
+    "An update that stores a computed time": [
+        update(lambda: {**INCREMENT, "$set": {"at": now() + DAY}})
+    ],
+    "A write with a new UUID": [lambda c: c.insert_many([{"_id": uuid.uuid4().hex}])],
+    "A write in `asyncio.to_thread`": [in_new_thread(increment())],
+    "A write after a delete that removed something": [
+        after(delete_scratch, increment()),
+        after(lambda c: c.delete_many(NOTHING), increment(upsert=True)),
+    ],
+    "A bulk write that met only duplicate keys": [
+        with_duplicate(lambda: UpdateOne({"_id": 1}, INCREMENT)),
+        with_duplicate(lambda: InsertOne({"sku": 1})),
+    ],
+    "Assignments that select other documents": [claim({"state": "new"})],
+    "A single-document method": [lambda c: c.update_one({"_id": 1}, INCREMENT)],
+    "An aggregation with `$merge`": [merge([{"$set": {"n": {"$add": ["$n", "$$new.n"]}}}])],
+}
+# The remedies that no other row shows.
+REMEDIES = {
+    "a time from before the loop": (
+        update(partial(dict, {**INCREMENT, "$set": {"at": now() + DAY}})),
+        "Refused",
+    ),
+    "a merge that replaces": (merge("replace"), "Sent, and harmless"),
+}
+
+
+def documented_outcomes():
+    table = PAGE.read_text().partition("| The loop repeats |")[2].partition("\n\n")[0]
+    rows = [line.split("|") for line in table.splitlines()[2:]]
+    return {row[1].strip(): row[2].strip(" *") for row in rows}
+
+
+def outcome_of_loop(store, write, *, loses_reply=True):
+    """Lose the replies to a first try, and describe the second in the manual's words."""
+
+    def contents():
+        return store.direct.find({}, {"at": 0}).to_list()
+
+    def lose_reply(command, frame):
+        is_write = command in ("insert", "update", "aggregate") and b"scratch" not in frame
+        return Fault("close") if is_write and loses_reply else None
+
+    store.direct.update_many({}, {"$set": {"at": START, "log": [0]}})
+    orders = store.orders(retry_ms=0)
+    initial = contents()
+    store.proxy.follow(lose_reply)
+    with suppress(AutoReconnect):
+        write(orders)
+    assert bool(store.proxy.hits) == loses_reply
+    store.proxy.recover()
+    once = contents()
+    assert once != initial
+    try:
+        write(orders)
+    except RetryRefusedError:
+        outcome = "Refused"
+    except BulkWriteError:
+        outcome = "Sent, and rejected as duplicates"
+    else:
+        outcome = "Sent, and harmless"
+    return outcome if contents() == once else "Applied twice"
+
+
+def test_each_row_has_its_loops():
+    rows = documented_outcomes()
+    assert len(rows) == len(LOOPS)
+    assert all(map(str.startswith, rows, LOOPS))
+
+
+@sync_only
+@pytest.mark.parametrize(
+    ("row", "write"), [(row, write) for row, writes in LOOPS.items() for write in writes]
+)
+def test_loop_ends_as_its_row_says(store, row, write):
+    [expected] = (each for text, each in documented_outcomes().items() if text.startswith(row))
+    assert outcome_of_loop(store, write, loses_reply="duplicate keys" not in row) == expected
+
+
+@sync_only
+@pytest.mark.parametrize(("write", "expected"), REMEDIES.values(), ids=REMEDIES)
+def test_remedy_keeps_the_write_from_being_applied_twice(store, write, expected):
+    assert outcome_of_loop(store, write) == expected
