@@ -115,7 +115,10 @@ LOOPS = {
     "An update that stores a computed time": [
         update(lambda: {**INCREMENT, "$set": {"at": now() + DAY}})
     ],
-    "A write with a new UUID": [lambda c: c.insert_many([{"_id": uuid.uuid4().hex}])],
+    "A write with a new UUID": [
+        lambda c: c.insert_many([{"_id": uuid.uuid4().hex}]),
+        update(lambda: {"$addToSet": {"log": ObjectId()}}),
+    ],
     "A write in `asyncio.to_thread`": [in_new_thread(increment())],
     "A write after a delete that removed something": [
         after(delete_scratch, increment()),
@@ -125,7 +128,13 @@ LOOPS = {
         with_duplicate(lambda: UpdateOne({"_id": 1}, INCREMENT)),
         with_duplicate(lambda: InsertOne({"sku": 1})),
     ],
-    "Assignments that select other documents": [claim({"state": "new"})],
+    "Assignments or deletes that select other documents": [
+        claim({"state": "new"}),
+        lambda c: c.bulk_write([DeleteOne({"state": "new"})]),
+    ],
+    "An `$inc` that changes a field of its filter": [
+        update(lambda: {**INCREMENT, "$push": {"log": 8}}, lambda: {"log": {"$ne": 7}})
+    ],
     "A single-document method": [lambda c: c.update_one({"_id": 1}, INCREMENT)],
     "An aggregation with `$merge`": [merge([{"$set": {"n": {"$add": ["$n", "$$new.n"]}}}])],
 }
@@ -152,7 +161,8 @@ def outcome_of_loop(store, write, *, loses_reply=True):
         return store.direct.find({}, {"at": 0}).to_list()
 
     def lose_reply(command, frame):
-        is_write = command in ("insert", "update", "aggregate") and b"scratch" not in frame
+        is_aside = b"scratch" in frame or b"expired" in frame
+        is_write = command in ("insert", "update", "delete", "aggregate") and not is_aside
         return Fault("close") if is_write and loses_reply else None
 
     store.direct.update_many({}, {"$set": {"at": START, "log": [0]}})
