@@ -150,7 +150,7 @@ def _is_bound(condition: object) -> bool:
     return isinstance(condition, Mapping) and condition.keys() <= COMPARISONS.keys()
 
 
-def _in_utc(value: object) -> object:
+def _in_utc(value: object) -> Any:
     """Return a value in which a naive time is in UTC, as the driver takes it."""
     if isinstance(value, dt.datetime) and value.tzinfo is None:
         return value.replace(tzinfo=dt.UTC)
