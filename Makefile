@@ -23,6 +23,7 @@
 #   make campaign-long the same until 20,000 faults were seen, on each of VERSIONS and on three members of 8.0
 #   make rollbacks     random cases across lag and rollbacks: ROLLBACKS=100 SEED=7 MONGODB=8.3 TOPOLOGY=sharded or arbiter
 #                      on an earlier release, from the git history: COMMIT=252ef23
+#   make model         resent bulk writes against a model: CASES=300000 SEED=7
 #   make mutants       mutation tests: removing any one safety rule must be detected
 #   make soak          a million calls through one client, checking for leaks: RECORDS=20000
 #   make driver-suite  the driver's own tests with our clients, half an hour: FILES="test/test_bulk.py"
@@ -73,7 +74,7 @@ export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help mongod kafka agents demo test test-fast test-python test-slices test-kafka test-upgrade chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
+.PHONY: help mongod kafka agents demo test test-fast test-python test-slices test-kafka test-upgrade chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks model mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
 .DELETE_ON_ERROR:
 
 help:
@@ -263,6 +264,9 @@ endif
 rollbacks: mongod
 	$(BIN)/python -m tests.campaign.rollbacks --seed $(SEED) --rollbacks $(or $(ROLLBACKS),100) \
 		--topology $(TOPOLOGY) $(if $(MAX_LAG),--max-lag $(MAX_LAG))
+
+model: mongod
+	$(BIN)/python -m tests.retry.model --seed $(SEED) $(if $(CASES),--cases $(CASES))
 
 mutants: $(VENV)/.dev
 	$(BIN)/python -m tests.campaign.mutants
