@@ -4,12 +4,14 @@ import threading
 from contextlib import contextmanager
 
 import pytest
+from bson import Timestamp
 from confluent_kafka import Producer
-from pymongo import monitoring
+from pymongo import WriteConcern, monitoring
 
 import saferetry
 from saferetry import App
 from saferetry._base.steps import run
+from saferetry._cli.doctor import examine
 from saferetry._outbox.relay.producer import TransactionalProducer
 from saferetry._outbox.relay.reader import Reader
 from saferetry._outbox.report import report_on
@@ -72,7 +74,19 @@ def test_a_refused_message_behind_held_ones_is_reported(shop, publisher):
     assert topic.head_id == publisher.outbox.find_one({"value": b"b"})["_id"]
 
 
-def test_a_successor_fetches_and_repeats_nothing_on_a_compacted_topic(shop, publisher, monkeypatch):
+def test_the_doctor_counts_held_messages_and_says_what_to_do(shop, publisher, mongod):
+    publisher.publish("ab")
+    old = {"ts": Timestamp(1, 1), "held": {"partition": 0, "first": 0, "last": 0}}
+    outbox = publisher.outbox.with_options(write_concern=WriteConcern("majority"))
+    outbox.update_one({"value": b"a"}, {"$set": old})
+    findings = examine(mongod.uri.replace("/?", f"/{shop.db.name}?"))
+    [advice] = [each.change for each in findings if each.topic == "outbox"]
+    assert "2 messages" in advice
+    assert "It holds 1 of them" in advice
+    assert "open transaction" in advice
+
+
+def test_a_successor_neither_fetches_nor_repeats_on_a_compacted_topic(shop, publisher, monkeypatch):
     topic = f"{shop.name}.compacted"
     shop.kafka.create_topic(topic, config={"cleanup.policy": "compact"})
     fetched = []

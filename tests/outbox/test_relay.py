@@ -170,6 +170,7 @@ def test_the_relay_reports_and_can_stop_while_groups_have_no_coordinator(open_sh
         publisher = Publisher(open_shop(kafka))
         with publisher.relay() as app:
             publisher.publish("a")
-            eventually(lambda: "the relay cannot send" in str(app.status().problems), TIMEOUT)
+            cause = "Kafka is up, but the coordinator of the relay's group is not available"
+            eventually(lambda: cause in "".join(app.status().problems), TIMEOUT)
         assert publisher.outbox.count_documents({}) == 1
         assert publisher.received() == []

@@ -131,20 +131,24 @@ def test_a_receipt_without_its_marker_stops_nothing(kafka, publisher, topic, com
         assert delivered(publisher, topic) == list("abab" if SKIPS_MARKERS else "ab")
 
 
-def test_other_topics_go_on_while_a_partition_has_no_leader(
+def test_a_missing_leader_is_named_and_its_held_messages_stop_no_other_topic(
     kafka, publisher, topic, commits, caplog, monkeypatch
 ):
     monkeypatch.setattr("saferetry._outbox.relay.proof._ROUTINE_PATIENCE", 1)
+    monkeypatch.setattr("saferetry._outbox.relay.loop._PROBLEM_GRACE", 0)
     publisher.publish("a", topic)
     with ExitStack() as outage:
         commits.append(lambda commit: (outage.enter_context(kafka.crashed()), commit()))
-        with publisher.relay():
+        with publisher.relay() as app:
             eventually(lambda: f"{topic}/0, which has no leader" in caplog.text, TIMEOUT)
             assert publisher.outbox.find_one()["held"] == {"partition": 0, "first": 0, "last": 0}
             publisher.publish("x")
             publisher.wait_until_sent()
+            publisher.publish("b", topic)
+            cause = f"cannot send: {topic}/0 has no leader"
+            eventually(lambda: cause in str(app.status()), TIMEOUT)
             outage.close()
-            assert delivered(publisher, topic) == ["a"]
+            assert list(dict.fromkeys(delivered(publisher, topic))) == list("ab")
 
 
 @pytest.mark.parametrize("has_receipt", [True, False], ids=["held", "without a receipt"])

@@ -7,6 +7,7 @@ that is merely dropped does the same in its destructor, in whichever thread coll
 from __future__ import annotations
 
 import threading
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 
@@ -17,12 +18,16 @@ from saferetry.errors import SafeRetryError
 
 CLOSE_TIMEOUT = 2.0  # seconds for which a caller that can afford it waits for the thread
 
+# confluent-kafka warns if a failed producer cannot flush or abort. That failure has been reported.
+warnings.filterwarnings("ignore", "Producer .* during close", RuntimeWarning, r"saferetry\.")
+
 
 def close_aside(close: Callable[[], object]) -> threading.Thread:
     """Start a thread that calls `close`, and return it. Nothing may use the client any longer."""
 
     def close_quietly() -> None:
-        with suppress(KafkaException, SystemError):  # a failed client repeats its fatal error
+        # A failed client repeats its fatal error, and warnings may have been turned into errors.
+        with suppress(KafkaException, SystemError, RuntimeWarning):
             close()
 
     thread = threading.Thread(target=close_quietly, name="saferetry-kafka-close", daemon=True)
