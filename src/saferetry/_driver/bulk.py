@@ -23,7 +23,7 @@ from pymongo.results import InsertOneResult
 
 from saferetry._base.steps import Steps
 from saferetry._driver.closures import captured, rebind
-from saferetry._driver.types import AnyCollection, Document
+from saferetry._driver.types import AnyCollection, Document, FinalDocument
 
 Kind: TypeAlias = Literal["insert", "update", "delete"]
 _Rewrite: TypeAlias = Callable[[Document], Document]
@@ -246,6 +246,8 @@ class CollectionBulk(Bulk):
         return self._send(*arguments)
 
     def _copied_ops(self, copy: _Rewrite, complete: _Rewrite) -> list[tuple[Any, Document]]:
+        if all(type(op) is FinalDocument for _, op in self._ops):
+            return list(self._ops)
         insert = _KINDS.index("insert")
         return [
             (kind, complete(copy(op)) if kind == insert else copy(op)) for kind, op in self._ops

@@ -20,6 +20,12 @@ Command: TypeAlias = MutableMapping[str, Any]
 Document: TypeAlias = Mapping[str, Any]
 
 
+class FinalDocument(dict[str, Any]):
+    """One of saferetry's own, which nothing modifies once it is built, so that it needs no copy."""
+
+    __slots__ = ()
+
+
 def in_session(session: AnySession | None) -> dict[str, Any]:
     """Return the `session=` keyword argument for a method of `AnyCollection`.
 

@@ -109,16 +109,17 @@ class ArgumentSnapshot:
         if type(value) is tuple:
             return tuple(map(self._save, value))
         if type(value) not in _RESTORED_IN_PLACE:
-            if snapshot := MessageSnapshot.of_undecoded(value):
-                self._messages.append(snapshot)
-                return value
             self.odm.search(value)
             return self.copy(value) if self._save_payloads(value) else self._copy_message(value)
         if id(value) not in self._containers:
             saved: dict[Any, Any] = {}
             self._containers[id(value)] = (value, saved)  # first, because it may contain itself
             items = value.items() if isinstance(value, dict) else enumerate(value)
-            saved.update({key: self._save(item) for key, item in items})
+            if type(value) is list and (poll := MessageSnapshot.of_undecoded(value)):
+                self._messages.append(poll)
+                saved.update(items)
+            else:
+                saved.update({key: self._save(item) for key, item in items})
         return value
 
     def _save_payloads(self, value: object) -> bool:
@@ -131,7 +132,7 @@ class ArgumentSnapshot:
         if message is None:
             return True
         raw_message = getattr(value, "raw_message", value)
-        self._messages.append(MessageSnapshot(raw_message, message.headers))
+        self._messages.append(MessageSnapshot([raw_message], [message.headers]))
         for field in ("key", "value"):
             payload = getattr(message, field)
             if is_model(payload):

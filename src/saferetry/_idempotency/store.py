@@ -30,7 +30,14 @@ from saferetry._base.blame import UnusableValueError
 from saferetry._base.error_codes import Code, code_of
 from saferetry._base.steps import Steps
 from saferetry._driver.topology import STANDALONE_REMEDY, is_standalone
-from saferetry._driver.types import AnyClient, AnyCollection, AnySession, Document, in_session
+from saferetry._driver.types import (
+    AnyClient,
+    AnyCollection,
+    AnySession,
+    Document,
+    FinalDocument,
+    in_session,
+)
 from saferetry._idempotency.model import AlreadyCompletedError, CompletionStore
 from saferetry._identity.batch import BatchIdentity
 from saferetry._identity.call import DELIVERY_FIELD, DETAILS_FIELD, CallIdentity
@@ -38,7 +45,7 @@ from saferetry._retry.client_state import state_of
 from saferetry._retry.setup import Setup
 from saferetry._transaction.durability import majority_wait_seconds
 from saferetry._values.codec import Encoded
-from saferetry._values.serialization import MAX_DOCUMENT_BYTES, FinalDocument, codec_of
+from saferetry._values.serialization import MAX_DOCUMENT_BYTES, codec_of
 from saferetry.errors import ConfigurationError
 
 COLLECTION = own_collections.RECORDS.name

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
 from types import SimpleNamespace
@@ -134,50 +134,50 @@ def _headers_of(message: object) -> tuple[object, ...]:
 
 
 class MessageSnapshot:
-    """The parts of a message that a handler can replace, as with confluent-kafka's `set_value`.
+    """The parts of messages that a handler can replace, as with confluent-kafka's `set_value`.
 
     Args:
-        message: the client library's own object.
-        headers: a copy of its headers.
+        messages: the client library's own objects.
+        headers: a copy of the headers of each.
     """
 
-    __slots__ = ("_headers", "_key", "_message", "_topic", "_value")
-
-    def __init__(self, message: Any, headers: Sequence[object]) -> None:
-        self._message = message
-        self._headers = headers
-        value, key, topic = message.value, message.key, message.topic
-        self._value = value() if callable(value) else value
-        self._key = key() if callable(key) else key
-        self._topic = topic() if callable(topic) else topic
+    def __init__(self, messages: Iterable[Any], headers: Iterable[Sequence[object]]) -> None:
+        self._messages = list(messages)
+        self._headers = list(headers)
+        self._values = self._read("value")
+        self._keys = self._read("key")
+        self._topics = self._read("topic")
 
     @classmethod
-    def of_undecoded(cls, value: object) -> MessageSnapshot | None:
-        """Return the snapshot of a library's own message with an immutable key and value.
+    def of_undecoded(cls, items: Collection[object]) -> MessageSnapshot | None:
+        """Return the snapshot of a library's own messages with immutable keys and values.
 
-        Such a message holds nothing else that a rerun needs. For any other value, return None.
+        Such messages hold nothing else that a rerun needs. For any other items, return None.
         """
-        kind = type(value)
-        if (kind.__module__, kind.__name__) not in _LIBRARY_CLASSES:
+        names = {(kind.__module__, kind.__name__) for kind in set(map(type, items))}
+        if not (names and names <= _LIBRARY_CLASSES):
             return None
-        snapshot = cls(value, _headers_of(value))
-        is_undecoded = type(snapshot._value) in SCALAR_TYPES and type(snapshot._key) in SCALAR_TYPES
+        snapshot = cls(items, map(_headers_of, items))
+        is_undecoded = SCALAR_TYPES.issuperset(map(type, snapshot._values + snapshot._keys))
         return snapshot if is_undecoded else None
 
     def has_changed(self) -> bool:
-        """Return whether the message has another value or key now."""
-        value, key = self._message.value, self._message.key
-        now = (value() if callable(value) else value, key() if callable(key) else key)
-        return now != (self._value, self._key)
+        """Return whether any message has another value or key now."""
+        return self._read("value") != self._values or self._read("key") != self._keys
 
     def restore(self) -> None:
-        """Give the message its original parts."""
-        message = self._message
-        if hasattr(message, "set_value"):
-            message.set_value(self._value)
-        elif not callable(message.value) and message.value is not self._value:
-            message.value = self._value
-        if hasattr(message, "set_topic"):  # only confluent-kafka's
-            message.set_key(self._key)
-            message.set_topic(self._topic)
-            message.set_headers(list(self._headers) or None)  # `headers()` returns this very list
+        """Give the messages their original parts."""
+        parts = (self._values, self._keys, self._topics, self._headers)
+        for message, value, key, topic, headers in zip(self._messages, *parts, strict=True):
+            if hasattr(message, "set_value"):
+                message.set_value(value)
+            elif not callable(message.value) and message.value is not value:
+                message.value = value
+            if hasattr(message, "set_topic"):  # only confluent-kafka's
+                message.set_key(key)
+                message.set_topic(topic)
+                message.set_headers(list(headers) or None)  # `headers()` returns this very list
+
+    def _read(self, field: str) -> list[object]:
+        members = map(attrgetter(field), self._messages)
+        return [member() if callable(member) else member for member in members]

@@ -31,7 +31,7 @@ def origin_of(message: Message) -> str:
 def headers_of(message: Message) -> Headers:
     """Return a copy of a message's headers, which is empty if the client cannot read them."""
     try:
-        headers = message.headers() or []
+        headers = message.headers()
     except (UnicodeDecodeError, SystemError):
         _log.warning(
             "%s/%s offset %s: the headers are dropped, because a name is not UTF-8",
@@ -40,6 +40,8 @@ def headers_of(message: Message) -> Headers:
             message.offset(),
         )
         message.set_headers([])
+        return []
+    if not headers:
         return []
     return cast("Headers", list(headers.items() if isinstance(headers, dict) else headers))
 

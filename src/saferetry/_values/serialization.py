@@ -30,12 +30,6 @@ UNENCODABLE = (BSONError, OverflowError, ValueError, RecursionError)
 _CACHED_CODEC = "_saferetry_codec"
 
 
-class FinalDocument(dict[str, Any]):
-    """One of saferetry's own, which nothing modifies once it is built, so that it needs no copy."""
-
-    __slots__ = ()
-
-
 def codec_of(client: AnyClient) -> CodecOptions[Any]:
     """Return the client's codec options, with a UUID representation if it has none."""
     options = client.codec_options

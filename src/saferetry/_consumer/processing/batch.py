@@ -130,7 +130,7 @@ class MessageBatch:
         self.spans = AttemptSpans(identity.app)
         self._client = client
         self._function = function
-        self._snapshots: list[MessageSnapshot] = []
+        self._snapshot: MessageSnapshot | None = None
 
     @property
     def has_one_message(self) -> bool:
@@ -168,8 +168,9 @@ class MessageBatch:
 
     def restore_messages(self) -> None:
         """Undo what the latest attempt has changed in the consumed messages."""
-        while self._snapshots:
-            self._snapshots.pop().restore()
+        if self._snapshot is not None:
+            self._snapshot.restore()
+            self._snapshot = None
 
     def call_without_transaction(self) -> Steps[Outcome]:
         """Make one attempt outside a transaction, and report its outcome as the executor would."""
@@ -182,14 +183,15 @@ class MessageBatch:
 
     def _deliver(self) -> Steps[int | None]:
         self.attempts += 1
+        if self._snapshot is None:
+            messages = [message for each in self.deliveries for message in each.messages]
+            self._snapshot = MessageSnapshot(messages, map(headers_of, messages))
         started_at = clock.monotonic()
         for index, delivery in enumerate(self.deliveries):
             self.current_index = index
             argument = delivery.argument
             if isinstance(argument, list):
                 argument = argument.copy()  # a retry needs the messages that the handler removes
-            for message in delivery.messages:
-                self._snapshots.append(MessageSnapshot(message, headers_of(message)))
             with self.spans.start(delivery.messages):
                 result = yield from call_handler(partial(self._function, argument))
             # Another decorator can hide the kind of function from the check in `@app.topic`.

@@ -18,14 +18,13 @@ from bson.errors import InvalidBSON
 from bson.raw_bson import RawBSONDocument
 
 from saferetry._driver.types import Document
-from saferetry._values.serialization import SCALAR_TYPES, FinalDocument
+from saferetry._values.serialization import SCALAR_TYPES
 
 _SET_ANEW_ON_EACH_SEND = frozenset(
     {"getMore", "lsid", "maxTimeMS", "readConcern", "startTransaction", "txnNumber"}
     | {"$clusterTime", "$db"}
 )
-_BSON_SCALARS = {Binary, Decimal128, Int64, ObjectId, Timestamp, UUID, datetime}
-_IMMUTABLE = SCALAR_TYPES | _BSON_SCALARS | {FinalDocument}
+_IMMUTABLE = SCALAR_TYPES | {Binary, Decimal128, Int64, ObjectId, Timestamp, UUID, datetime}
 _LOSSLESS = CodecOptions(RawBSONDocument, datetime_conversion=DatetimeConversion.DATETIME_MS)
 _UPDATE_FIELDS = ("u", "updateMods", "update")  # in `update`, `bulkWrite` and `findAndModify`
 
