@@ -8,6 +8,7 @@ from pymongo.errors import PyMongoError
 
 from saferetry.testing import feed
 from tests.support import PATIENCE
+from tests.support.handlers import HandlerError
 from tests.support.service import sync_only
 
 pytestmark = sync_only
@@ -72,3 +73,17 @@ def test_called_service_waits_for_the_locks_of_earlier_messages(service, size, i
 
     feed(service.app, "t", "first", "second")
     assert timeouts == [True] * is_blocked
+
+
+def test_rerun_gets_every_message_as_it_was_consumed(service):
+    seen = []
+
+    @service.app.topic("t", max_batch_size=2, retry_on=HandlerError)
+    def handle(message):
+        seen.append(message.value())
+        message.set_value(b"changed")
+        if len(seen) == 2:
+            raise HandlerError
+
+    feed(service.app, "t", "first", "second")
+    assert seen == 2 * [b"first", b"second"]
