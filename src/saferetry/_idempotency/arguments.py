@@ -137,6 +137,8 @@ class ArgumentSnapshot:
             payload = getattr(message, field)
             if is_model(payload):
                 self.odm.add(payload, self.copy)
+            elif message_of(payload) is not None:
+                continue  # a test's `Mock`, whose key and value are further ones without end
             elif (saved := self._save(payload)) is not payload:
                 if (replace := _setter_of(raw_message, field)) is None:
                     return False
