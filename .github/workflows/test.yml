@@ -42,6 +42,8 @@ jobs:
           - {python: "3.13", make: pytest MONGODB=8.0 PYMONGO=4.19.0}
           # Apache Kafka, the earlier releases, and what users see first
           - {python: "3.11", make: test-kafka test-slices test-upgrade MONGODB=8.0}
+          - {python: "3.11", make: test-kafka KAFKA_VERSION=3.9 MONGODB=8.0}
+          - {python: "3.11", make: test-kafka KAFKA_VERSION=4.2 MONGODB=8.0}
           - {python: "3.11", make: demo example installers compose docs MONGODB=8.0}
     steps:
       - uses: actions/checkout@v5
