@@ -19,7 +19,15 @@ import pytest
 import tenacity
 from bson import ObjectId
 from bson.raw_bson import RawBSONDocument
-from pymongo import DeleteMany, DeleteOne, InsertOne, ReplaceOne, UpdateMany, UpdateOne
+from pymongo import (
+    DeleteMany,
+    DeleteOne,
+    InsertOne,
+    ReplaceOne,
+    UpdateMany,
+    UpdateOne,
+    WriteConcern,
+)
 from pymongo.errors import AutoReconnect, BulkWriteError, PyMongoError
 
 import saferetry
@@ -412,6 +420,12 @@ async def test_delete_that_finds_nothing_does_not_cancel_one_that_did(store: Sto
     await assert_refused(store, lambda: orders.update_many({}, INCREMENT))
     for _ in range(2):
         await done(orders.delete_many({"t": 1}))
+    await done(orders.update_many({}, INCREMENT))
+
+
+async def test_unacknowledged_delete_may_have_removed_something(store: Store) -> None:
+    orders = await fail_after_sending(store, lambda c: c.update_many({}, INCREMENT))
+    await done(orders.with_options(write_concern=WriteConcern(w=0)).delete_many({"t": 1}))
     await done(orders.update_many({}, INCREMENT))
 
 

@@ -126,6 +126,14 @@ async def test_command_that_mongos_may_split_counts_as_sharded(service, monkeypa
         await done(service.db.unsharded.bulk_write([request() for request in PIPELINES]))
 
 
+async def test_sharded_collection_on_one_shard_counts_as_sharded(service, admin):
+    admin.admin.command("shardCollection", service.db.c.full_name, key={"k": 1})
+    service.plain_db.c.insert_one({"k": STORED, **FIELDS})
+    service.proxy.arm(b"txnNumber")
+    with pytest.raises(AutoReconnect, match="rolled back"):
+        await done(service.db.c.bulk_write([request() for request in PIPELINES]))
+
+
 async def test_error_says_when_the_write_may_be_sent_again(service, sharded):
     requests = [upsert({"$set": {"b.x": 1}})(), upsert({"$unset": {"b.x": 1}})()]
     service.proxy.arm(b"txnNumber")

@@ -118,7 +118,8 @@ def note_result(operation: Operation, result: Any) -> None:
     """Take back what `forget_removed` has assumed, if a delete has removed nothing."""
     if not _failures or (removal := operation.removal) is None or removal.extent == "all":
         return
-    if result.get("n") if operation.bulk is None else has_written(operation.bulk):
+    # An unacknowledged delete reports no count.
+    if result.get("n") != 0 if operation.bulk is None else has_written(operation.bulk):
         return
     for failed in _recent_failures():
         if failed.deletes and failed.is_undone_by(removal):

@@ -134,7 +134,8 @@ def _documents_show_reordering(resend: Resend, histories: list[_History]) -> Ste
         if "_id" not in key and any(query.keys() != key.keys() for query in queries):
             continue  # further conditions may have selected different documents
         effects = [effect_of(write, key, resend.operation.codec_options) for write in writes]
-        stale[last.namespace] += _filters_for_stale_values(key, effects)
+        if signs := list(_signs_of_reordering(effects)):
+            stale[last.namespace].append({**equal_to(key), "$or": signs})
         if last.kind != "delete" and any(write.kind == "delete" for write in writes):
             stored_again[last.namespace].append(equal_to(key))
     with suppress(UnsafeResendError):  # a client that may not read goes on as PyMongo does
@@ -157,7 +158,7 @@ def _count_matches(resend: Resend, namespace: Namespace, filters: list[Document]
     return matches
 
 
-def _filters_for_stale_values(key: Document, effects: list[Effect]) -> Iterator[Document]:
+def _signs_of_reordering(effects: list[Effect]) -> Iterator[Document]:
     """Yield filters that match the document only if a write has come after a later one.
 
     The server compares the values, because only it knows the collection's collation.
@@ -166,8 +167,10 @@ def _filters_for_stale_values(key: Document, effects: list[Effect]) -> Iterator[
     updates = [each for each in earlier if each.write.kind == "update"]  # inserts never run again
     if last.write.kind == "delete":
         for update in updates:
-            if assigned := [_test_for(update, path) for path in _assigned_paths(update)]:
-                yield {"$and": [equal_to(key), *filter(None, assigned)]}
+            if left := [
+                test for path in _assigned_paths(update) if (test := _test_for(update, path))
+            ]:
+                yield {"$and": left}
         return
     for path in {path for effect in effects for path in _assigned_paths(effect)}:
         *others, latest = (effect for effect in effects if effect.changes_to(path))
@@ -175,7 +178,7 @@ def _filters_for_stale_values(key: Document, effects: list[Effect]) -> Iterator[
         tests = (_test_for(each, path) for each in others if each.write.kind == "update")
         stale = {comparable(test): test for test in tests if test and test != final}
         if final and stale:
-            yield {"$and": [equal_to(key), {"$or": list(stale.values())}], "$nor": [final]}
+            yield {"$or": list(stale.values()), "$nor": [final]}
 
 
 def _assigned_paths(effect: Effect) -> Iterator[Path]:
