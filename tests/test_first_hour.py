@@ -115,17 +115,20 @@ async def test_example_uri_on_a_standalone_server_leads_to_the_page(
 
 @pytest.mark.server
 def test_set_that_is_not_initiated_or_not_reachable_by_its_name_is_explained(caplog):
-    def advice_for(uri):
+    def advice_for(uri, *, is_discovered=False):
         caplog.clear()
         with (
             MongoClient(uri, serverSelectionTimeoutMS=1_500) as client,
             pytest.raises(ServerSelectionTimeoutError),
         ):
+            if is_discovered:
+                eventually(lambda: client.topology_description.has_known_servers)
             client.shop.orders.insert_one({})
         return caplog.text
 
     with Mongod(initiate=False) as server, server.direct() as admin:
         assert "run rs.initiate()" in advice_for(server.uri)
+        assert "run rs.initiate()" in advice_for(server.uri.partition("?")[0], is_discovered=True)
         member = {"_id": 0, "host": f"127.0.0.1:{server.port}"}
         admin.admin.command("replSetInitiate", {"_id": "rs0", "members": [member]})
         eventually(lambda: admin.admin.command("hello")["isWritablePrimary"])

@@ -260,7 +260,7 @@ def require_own_client(client: object, subject: str) -> None:
     elif "mongomock" in packages or "mongomock_motor" in packages:
         remedy = "use MockClient or AsyncMockClient of saferetry.testing"
     elif "motor" in packages:
-        remedy = "replace Motor's client: from saferetry import AsyncMongoClient"
+        remedy = "beside or instead of Motor's, use: from saferetry import AsyncMongoClient"
     elif "flask_pymongo" in packages:
         remedy = "pass the cx of saferetry.integrations.flask.PyMongo"
     elif isinstance(client, pymongo.AsyncMongoClient):

@@ -1,5 +1,6 @@
 """The manual's recipes for a retry topic and for larger batches from a slow topic."""
 
+import math
 import os
 import re
 import shlex
@@ -70,10 +71,11 @@ def test_retry_topic_applies_each_message_once(shop, app, carrier, cli):
         return [parcel["order"] for parcel in shop.db.parcels.find()]
 
     def offset_of(topic):
-        return (shop.db.saferetry_progress.find_one({"_id.topic": topic}) or {}).get("next")
+        stored = shop.db.saferetry_progress.find_one({"_id.topic": topic, "_id.partition": 0})
+        return stored and stored["next"]
 
     retry_topic = f"{shop.name}.retry"
-    carrier.busy.update(retried=1, late=3)
+    carrier.busy.update(retried=1, late=math.inf)
     for order in (b"retried", b"late", b"prompt"):
         shop.kafka.produce(shop.name, b"", key=order)
     with shop.running(app):
@@ -81,10 +83,14 @@ def test_retry_topic_applies_each_message_once(shop, app, carrier, cli):
     assert sorted(shipped()) == ["prompt", "retried"]
 
     # Both topics now have waiting letters, and only those of the retry topic may be redriven.
+    carrier.busy.clear()
     status = text_of(cli(app, "status"))
     assert re.findall(r"dead-letters discard \S+ --origin (\S+)", status) == [shop.name]
     assert "apply them twice" in text_of(cli(app, "dead-letters redrive", "--dry-run"))
-    assert "2 discarded" in run_documented(cli, app, shop, "discard")
+    assert status.count("Only if it does not retry them") == 1
+    discard = run_documented(cli, app, shop, "discard")
+    assert "2 discarded" in discard
+    assert "never go out" not in discard
     redrive = run_documented(cli, app, shop, "redrive", answer="y")
     assert "1 redriven" in redrive
     assert "twice" not in redrive

@@ -221,7 +221,12 @@ def redrive(
             output.note("Nothing to redrive.")
             return
         _explain_redrive(registry, may_repeat=include_unverified and states["unverified"] > 0)
-        _warn_of_retry_topics(registry, topics)
+        for name, retry_topic in _consumed_letter_topics(registry, topics).items():
+            # No refusal, because that topic's handler may only archive or report the letters.
+            output.note(
+                f"This app consumes {retry_topic}. If it retries the messages of {name} there, a "
+                "redrive would apply them twice: discard them instead."
+            )
         if dry_run:
             return
         confirm(f"Redrive the {count} {' or '.join(eligible)}?", yes=yes)
@@ -270,11 +275,13 @@ def discard(
     queue, registry = _open(reference, uri, kafka, source, owner)
     states: Counter[str] = Counter()
     planned = []
+    topics: set[str | None] = set()
     listing = _Listing()
     for entry in queue.scan(selection, needs_handler=False):
         states[entry.state] += 1
         if entry.state in ("waiting", "unverified"):
             planned.append(entry.record)
+            topics.add(entry.letter.message.topic())
             listing.add(entry)
     for record in queue.lost:
         planned.append(record)
@@ -288,7 +295,11 @@ def discard(
         output.note(
             f"They belong to the app {owner}. If that is another service, leave them to it."
         )
-    output.note(f"Their {outgoing_effects(registry)} will never go out.")
+    consumed = _consumed_letter_topics(registry, topics)
+    for name, retry_topic in consumed.items():
+        output.note(f"The handler of {retry_topic} still gets those of {name}.")
+    if queue.lost or topics - consumed.keys():
+        output.note(f"Their {outgoing_effects(registry)} will never go out.")
     confirm(f"Discard the {len(planned)} above? That cannot be undone.", yes=yes)
     count = queue.discard(planned)
     output.say(f"{count} discarded")
@@ -438,15 +449,14 @@ def _explain_redrive(registry: Registry, *, may_repeat: bool) -> None:
         )
 
 
-def _warn_of_retry_topics(registry: Registry, redriven: set[str | None]) -> None:
-    """Warn rather than refuse: a dead-letter topic's handler may only archive or report letters."""
+def _consumed_letter_topics(registry: Registry, origins: set[str | None]) -> dict[str, str]:
+    """Return, by topic, the dead-letter topics of these origins that the app consumes itself."""
     consumed = {topic.name for topic in registry.topics}
-    for topic in registry.topics:
-        if topic.name in redriven and topic.dead_letters in consumed:
-            output.note(
-                f"This app consumes {topic.dead_letters}. If it retries the messages of "
-                f"{topic.name} there, a redrive would apply them twice: discard them instead."
-            )
+    return {
+        topic.name: topic.dead_letters
+        for topic in registry.topics
+        if topic.name in origins and topic.dead_letters in consumed
+    }
 
 
 def _redrive_with_progress(

@@ -155,7 +155,8 @@ def is_reportable_wait(client: Any, session: Any) -> bool:
         description = client._topology.description
         kind = description.topology_type
         if kind == TOPOLOGY_TYPE.ReplicaSetWithPrimary or (
-            kind != TOPOLOGY_TYPE.ReplicaSetNoPrimary and description.has_known_servers
+            kind not in (TOPOLOGY_TYPE.ReplicaSetNoPrimary, TOPOLOGY_TYPE.Unknown)
+            and description.has_known_servers
         ):
             return False
     # The end of a slice would unpin a transaction from its mongos.

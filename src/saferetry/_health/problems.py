@@ -235,16 +235,18 @@ def _skip(topic: TopicReport, report: AppReport, partition: int, offset: int) ->
 def _letter_problems(topic: TopicReport, report: AppReport) -> Iterator[Problem]:
     if topic.waiting_letters:
         remedies = []
+        when_to_redrive = "Once that is fixed:"
         if any(each.name == topic.dead_letter_topic for each in report.topics):
             advice = (
                 f"This app consumes {topic.dead_letter_topic}. If it retries the messages there, "
                 "a redrive would apply them twice, so only discard them:"
             )
             remedies.append(Remedy(advice, _letters("discard", [topic.name])))
+            when_to_redrive = "Only if it does not retry them, and once that is fixed:"
         for source in _sources(topic.letters, report.release):
             remedies += [
                 Remedy("To see why they failed:", _letters("list", [topic.name], source)),
-                Remedy("Once that is fixed:", _letters("redrive", [topic.name], source)),
+                Remedy(when_to_redrive, _letters("redrive", [topic.name], source)),
             ]
         summary = f"{topic.name} has {_count(topic.waiting_letters, 'dead letter')} waiting."
         yield Problem("dead_letters", summary, remedies)
