@@ -79,6 +79,25 @@ async def test_a_rerun_does_not_see_what_an_attempt_did_to_a_payload(
     assert service.stored("units") == [970] * len(PAYLOADS)
 
 
+@pytest.mark.parametrize("library", MESSAGES)
+async def test_arguments_that_share_an_object_with_the_payload_do_so_in_a_rerun(service, library):
+    seen = []
+
+    @service.once(None, same=(), retry_on=TimeoutError)
+    async def charge(lines, message, payment):
+        payment.units += 5
+        lines.append("fee")
+        payload = part_of(message, "value")
+        seen.append((payload.units, list(payload.lines)))
+        if len(seen) < 3:
+            raise TimeoutError
+
+    payment = Payment(100)
+    payment.lines = ["book"]
+    await done(charge(payment.lines, MESSAGES[library](None, payment), payment))
+    assert seen == [(105, ["book", "fee"])] * 3
+
+
 @pytest.mark.usefixtures("replay_disabled")
 async def test_a_write_conflict_does_not_charge_the_fee_twice(service):
     service.plain_db.c.insert_one({"_id": "account", "units": 0})

@@ -7,6 +7,7 @@ from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Any, TypeVar
 
 from bson import SON, ObjectId
@@ -29,7 +30,7 @@ _RESTORED_IN_PLACE = (dict, OrderedDict, defaultdict, SON, list, deque)
 
 @dataclass(frozen=True, slots=True)
 class _MessageCopy:
-    """The saved form of a message that each rerun gets a copy of."""
+    """The saved form of an immutable message with mutable parts, such as kafka-python's."""
 
     message: object
 
@@ -51,8 +52,9 @@ class ArgumentSnapshot:
         self, arguments: Mapping[str, Any], instance: object, models: Iterable[object] = ()
     ) -> None:
         self.odm = DocumentSnapshot()
+        self._originals = self._copier = _Copier(self.odm.documents)
         for model in models:
-            self.odm.add(model, self.copy)
+            self.odm.add(model, self._copy)
         if instance is not None:
             self.odm.search(instance)
         # Each container with its original items, by the container's `id`.
@@ -84,6 +86,8 @@ class ArgumentSnapshot:
 
     def restore(self) -> dict[str, Any]:
         """Reset the caller's objects, and return the arguments for another attempt."""
+        in_place = {address: container for address, (container, _) in self._containers.items()}
+        self._copier = self._originals.for_its_copies(in_place | self.odm.documents)
         self.odm.restore()
         for message in self._messages:
             message.restore()
@@ -110,7 +114,9 @@ class ArgumentSnapshot:
             return tuple(map(self._save, value))
         if type(value) not in _RESTORED_IN_PLACE:
             self.odm.search(value)
-            return self.copy(value) if self._save_payloads(value) else self._copy_message(value)
+            if self._save_payloads(value):
+                return self._copy(value)
+            return _MessageCopy(self._copier.deep_copy(value))
         if id(value) not in self._containers:
             saved: dict[Any, Any] = {}
             self._containers[id(value)] = (value, saved)  # first, because it may contain itself
@@ -136,7 +142,7 @@ class ArgumentSnapshot:
         for field in ("key", "value"):
             payload = getattr(message, field)
             if is_model(payload):
-                self.odm.add(payload, self.copy)
+                self.odm.add(payload, self._copy)
             elif message_of(payload) is not None:
                 continue  # a test's `Mock`, whose key and value are further ones without end
             elif (saved := self._save(payload)) is not payload:
@@ -145,22 +151,20 @@ class ArgumentSnapshot:
                 self._payloads.append((replace, saved))
         return True
 
-    def _copy_message(self, message: object) -> object:
-        """Return a copy of an immutable message, such as kafka-python's, with mutable parts."""
-        return _MessageCopy(_deep_copy(message, self.odm.documents))
-
     def _fresh(self, saved: Any) -> Any:
         if isinstance(saved, _MessageCopy):
-            return _deep_copy(saved.message, self.odm.documents)
+            return self._copier.deep_copy(saved.message)
         forget_decoded_body(saved)
         if type(saved) is tuple:
             return tuple(map(self._fresh, saved))
-        return saved if type(saved) in _RESTORED_IN_PLACE else self.copy(saved)
+        return saved if type(saved) in _RESTORED_IN_PLACE else self._copy(saved)
+
+    def _copy(self, value: T) -> T:
+        return self._copier.copy(value)
 
     def copy(self, value: T) -> T:
         """Return a copy of a value that still holds the caller's own ODM documents."""
-        documents = self.odm.documents
-        return value if id(value) in documents else copy_if_possible(value, keep=documents)
+        return copy_if_possible(value, keep=self.odm.documents)
 
 
 def _setter_of(message: object, field: str) -> Callable[[object], None] | None:
@@ -189,18 +193,47 @@ def copy_if_possible(value: T, keep: Mapping[int, object] | None = None) -> T:
         value: what to copy.
         keep: objects, by `id`, that the copy shares with the original.
     """
-    if type(value) in SCALAR_TYPES:
-        return value
-    # A typed message copies just its value, which the handler may modify.
-    is_message = message_of(value) is not None or is_wrapped_batch(value)
-    is_opaque_message = is_message and not hasattr(value, "__deepcopy__")
-    if is_opaque_message or is_consumer(value) or namespace_of(value) is not None:
-        return value  # these may refer to a consumer or a client
-    return _deep_copy(value, keep or {})
+    return _Copier(keep or {}).copy(value)
 
 
-def _deep_copy(value: T, keep: Mapping[int, object]) -> T:
-    try:
-        return copy.deepcopy(value, dict(keep))
-    except Exception:  # noqa: BLE001 - an object such as a service is passed as it is
-        return value
+class _Copier:
+    """Makes deep copies among which an object that the originals share is shared too.
+
+    Args:
+        keep: objects, by `id`, that the copies share with the originals. It may still grow.
+    """
+
+    def __init__(self, keep: Mapping[int, object]) -> None:
+        self._keep = keep
+        self._kept = 0
+        self._memo: dict[int, Any] = {}
+
+    def copy(self, value: T) -> T:
+        """Return a deep copy, or the value itself if it cannot or should not be copied."""
+        if type(value) in SCALAR_TYPES:
+            return value
+        # A typed message copies just its value, which the handler may modify.
+        is_message = message_of(value) is not None or is_wrapped_batch(value)
+        is_opaque_message = is_message and not hasattr(value, "__deepcopy__")
+        if is_opaque_message or is_consumer(value) or namespace_of(value) is not None:
+            return value  # these may refer to a consumer or a client
+        return self.deep_copy(value)
+
+    def deep_copy(self, value: T) -> T:
+        """Return a deep copy, or the value itself if it cannot be copied."""
+        if len(self._keep) > self._kept:
+            for address, kept in islice(self._keep.items(), self._kept, None):
+                self._memo.setdefault(address, kept)
+            self._kept = len(self._keep)
+        size = len(self._memo)
+        try:
+            return copy.deepcopy(value, self._memo)
+        except Exception:  # noqa: BLE001 - an object such as a service is passed as it is
+            while len(self._memo) > size:  # these copies may be incomplete
+                self._memo.popitem()
+            return value
+
+    def for_its_copies(self, originals: Mapping[int, object]) -> _Copier:
+        """Return a copier for this one's copies, in which these originals take their own place."""
+        replaced = {id(self._memo[key]): originals[key] for key in originals.keys() & self._memo}
+        return _Copier({**originals, **replaced})
