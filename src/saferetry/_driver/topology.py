@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from bson import ObjectId
+from pymongo.errors import AutoReconnect
 from pymongo.server_description import ServerDescription
 
 from saferetry._driver.types import Address, AnyClient
@@ -72,7 +73,7 @@ def set_up_mistake(client: AnyClient) -> str | None:
                 "wait. If it is to be a new set of one member, run rs.initiate() as in saferetry's "
                 "docs/replica-set.md"
             )
-        case [server] if description.max_election_id and server.error:
+        case [server] if description.max_election_id and isinstance(server.error, AutoReconnect):
             return (
                 "The replica set's only member calls itself {}:{}, which cannot be reached from "
                 "here. If it runs in a container or behind another port, add directConnection=true "
