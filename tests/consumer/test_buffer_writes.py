@@ -440,7 +440,7 @@ def test_the_limit_recovers_once_full_buffers_are_sent_promptly(monkeypatch):
 @pytest.mark.parametrize(
     ("seconds_for", "expected"),
     [
-        pytest.param(lambda _: 0.6, {1_000}, id="slow at any size"),
+        pytest.param(lambda _: 0.6, {buffering._MAX_WRITES}, id="slow at any size"),
         pytest.param(lambda writes: 0.1 * writes, {10, 20}, id="slow writes"),
     ],
 )

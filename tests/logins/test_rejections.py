@@ -315,7 +315,8 @@ def test_a_missing_privilege_on_one_tenants_database_only_makes_its_partition_wa
         shop.produce(["forbidden"], partition=1)  # now the worker can do nothing at all
         eventually(run.done)
     assert (shop.effects, shop.stored_offsets) == ([database], {1: 1})
-    assert "OperationFailure 13 Unauthorized" in caplog.text
+    assert "OperationFailure 13 Unauthorized. It will not pass" in caplog.text
+    assert ", in add" in caplog.text
 
 
 def test_a_tenants_own_server_ends_no_worker_that_has_only_its_partition(
@@ -335,3 +336,18 @@ def test_a_tenants_own_server_ends_no_worker_that_has_only_its_partition(
             eventually(lambda: len(attempts) > 2 or run.done())
             assert [each.offset for each in app.partitions()] == [0]
     app.client.drop_database(database)
+
+
+def test_a_reserved_collection_name_fails_its_message_with_access_control_too(
+    secured, database, shop
+):
+    app = shop.app(secured.create_user(database))
+
+    @app.topic(shop.name, dead_letters=shop.dead)
+    def add(message):
+        app.client[database][message.value().decode()].insert_one({"value": "stored"})
+
+    shop.produce(["system.login", "effects"])
+    shop.consume(app)
+    assert [letter.value() for letter in shop.dead_letters(1)] == [b"system.login"]
+    assert shop.effects == ["stored"]

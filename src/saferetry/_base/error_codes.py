@@ -288,6 +288,8 @@ _UNSUPPORTED_CODES = frozenset(
 )
 # Azure Cosmos DB reports that a transaction has outlived its five seconds as a BadValue.
 _EXPIRED_TRANSACTION = re.compile(r"transaction is(n't| not) active", re.IGNORECASE)
+# With access control, a reserved name is refused as a missing privilege, even to the role `root`.
+_ON_SYSTEM_COLLECTION = re.compile(r'not authorized on \S+ to execute command \{ \w+: "system\.')
 # The driver's modules that fetch a token or temporary credentials, for MONGODB-OIDC and -AWS.
 _TOKEN_FETCHER = re.compile(r"pymongo\.a?synchronous\.auth_(oidc|aws)")
 # The driver keeps only the text of a TLS error. An alert is the server's verdict on the client.
@@ -480,6 +482,8 @@ class _ServerError:
     def is_infrastructure(self) -> bool:
         if self.is_write_concern_error:  # the write itself was accepted
             return True
+        if self.code == Code.UNAUTHORIZED and _ON_SYSTEM_COLLECTION.match(self.message):
+            return False
         return self.code not in _REQUEST_CODES and (
             self.code in _NAMED_RANGE
             or self.code in _TRANSIENT_CODES

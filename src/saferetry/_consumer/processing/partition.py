@@ -12,8 +12,8 @@ from pymongo.errors import PyMongoError
 
 from saferetry import events
 from saferetry._base import backoff, clock
-from saferetry._base.error_codes import classify, error_name, infrastructure_cause
-from saferetry._base.error_details import exc_info_of, with_reason
+from saferetry._base.error_codes import Fault, classify, error_name, infrastructure_cause
+from saferetry._base.error_details import exc_info_of, format_for_log, with_reason
 from saferetry._base.logins import Rejections, add_failure, is_atlas_refusal
 from saferetry._base.unlogged import unlogged
 from saferetry._consumer.offsets.store import OffsetMovedError, OffsetStore
@@ -377,12 +377,14 @@ class Partition:
         is_short = is_transient or isinstance(exc, DeadLetterPendingError)
         self._pause.start(grows=not is_short)
         if self._pause.take_warning():
-            reason = error_name(exc)
+            reason = with_reason(error_name(exc), exc)
+            if classify(exc, has_authenticated=True) is Fault.PERMANENT:
+                reason += f". It will not pass without an operator:\n{format_for_log(exc)}"
             _log.warning(
                 "%s is paused at offset %s: %s",
                 self.store,
                 self._position,
-                with_reason(reason, exc),
+                reason,
                 exc_info=exc_info_of(exc),
             )
             with unlogged("paused"):
