@@ -142,8 +142,9 @@ def test_a_missing_leader_is_named_and_its_held_messages_stop_no_other_topic(
         with publisher.relay() as app:
             eventually(lambda: f"{topic}/0, which has no leader" in caplog.text, TIMEOUT)
             assert publisher.outbox.find_one()["held"] == {"partition": 0, "first": 0, "last": 0}
-            publisher.publish("x")
-            publisher.wait_until_sent()
+            if SKIPS_MARKERS:  # other releases begin no transaction until the marker is written
+                publisher.publish("x")
+                publisher.wait_until_sent()
             publisher.publish("b", topic)
             cause = f"cannot send: {topic}/0 has no leader"
             eventually(lambda: cause in str(app.status()), TIMEOUT)

@@ -75,10 +75,12 @@ class FragileKafka(Broker):
         for node in self.fragile:
             node.kill()
         self._wait_for_leader(exists=False)
-        yield
-        for node in self.fragile:
-            node.process.start()
-        self._wait_for_leader(exists=True)
+        try:
+            yield
+        finally:
+            for node in self.fragile:
+                node.process.start()
+            self._wait_for_leader(exists=True)
 
     def wait_until_in_sync(self) -> None:
         """Wait until every replica is back."""

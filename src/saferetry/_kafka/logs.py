@@ -11,17 +11,17 @@ _INTERVAL = 60.0  # seconds
 
 
 class _RepeatFilter(logging.Filter):
-    """Passes one warning or error of each kind in an interval, for all clients together."""
+    """Passes one entry of each kind and level in an interval, except for debugging output."""
 
     def __init__(self) -> None:
         super().__init__()
         self._passed_at: dict[object, float] = {}
 
     def filter(self, record: logging.LogRecord) -> bool:
-        if record.levelno < logging.WARNING or not isinstance(record.args, tuple):
+        if record.levelno <= logging.DEBUG or not isinstance(record.args, tuple):
             return True
         # confluent-kafka passes the kind first, such as FAIL, and then the client and the text.
-        kind = str(record.args[0]) if record.args else record.msg
+        kind = (record.levelno, str(record.args[0] if record.args else record.msg))
         now = clock.monotonic()
         if now - self._passed_at.get(kind, -math.inf) < _INTERVAL:
             return False
