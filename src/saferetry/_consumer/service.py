@@ -38,7 +38,9 @@ from saferetry.errors import ConfigurationError, SafeRetryError
 
 T = TypeVar("T")
 
-_PRESENCE_TIMEOUT = 2.0  # seconds for which the shutdown waits to show that it has stopped
+# All durations are in seconds.
+_PRESENCE_POLL_INTERVAL = 0.25  # between looks for the first partition
+_PRESENCE_TIMEOUT = 2.0  # for which the shutdown waits to show that the worker has stopped
 
 _log = logging.getLogger("saferetry")
 
@@ -226,6 +228,11 @@ class ConsumerService:
         )
 
     def _be_present(self) -> None:
+        """Show that the worker runs, from its first partition on. Until then it stores nothing."""
+        while not (self.partitions() or self._finished):
+            if self._stopping.is_set():
+                return
+            self._stopping.wait(_PRESENCE_POLL_INTERVAL)
         topic = min(each.name for each in self._topics)
         keep_presence(self._collection, self._config.app, topic, self._run_steps, self._stopping)
 

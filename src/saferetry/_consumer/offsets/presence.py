@@ -47,11 +47,12 @@ def keep_presence(
         with suppress(PyMongoError):  # the partitions report an outage
             run_steps(in_background(steps()))
 
-    while not stopping.is_set():
+    while True:
         note = {"worker": worker, "until": _date(clock.since_epoch() + _LIFETIME)}
         notes = {"running": {"$each": [note], "$slice": -_MAX_NOTES}}
         write({"$push": notes, "$setOnInsert": {"row": 0}}, upsert=True)
-        stopping.wait(_INTERVAL)
+        if stopping.wait(_INTERVAL):
+            break
     write({"$pull": {"running": {"worker": worker}}}, upsert=False)
 
 
