@@ -26,7 +26,7 @@ def wrapping(cause):
         (Failed(DuplicateKeyError("", 11000)), (), Verdict.FAIL),
         (Failed(wrapping(AutoReconnect())), (), Verdict.POSTPONE),
         (Failed(wrapping(AutoReconnect())), (ValueError,), Verdict.RETRY),
-        (Failed(wrapping(DISK_FULL)), (), Verdict.RAISE),
+        (Failed(wrapping(DISK_FULL)), (), Verdict.BLOCK),
         (Failed(ExceptionGroup("", [ValueError()])), (), Verdict.FAIL),
         (Failed(ExceptionGroup("", [ValueError(), AutoReconnect()])), (), Verdict.POSTPONE),
         (Failed(BaseExceptionGroup("", [ValueError(), SystemExit()])), (), Verdict.RAISE),
@@ -35,9 +35,9 @@ def wrapping(cause):
         (Retry(DuplicateKeyError("", 11000)), (), Verdict.POSTPONE),
         (Unavailable(SHED), (), Verdict.POSTPONE),
         (Unavailable(LOGIN_REJECTED), (), Verdict.POSTPONE),
-        (Unavailable(DISK_FULL), (), Verdict.RAISE),
+        (Unavailable(DISK_FULL), (), Verdict.BLOCK),
         (Unavailable(DISK_FULL), (PyMongoError,), Verdict.RETRY),
-        (Unavailable(OSError()), (), Verdict.RAISE),
+        (Unavailable(OSError()), (), Verdict.BLOCK),
     ],
     ids=repr,
 )
@@ -47,7 +47,7 @@ def test_verdict(outcome, retry_on, verdict):
 
 def test_listed_exception_is_judged_like_any_other_once_its_time_is_up():
     assert decide(Failed(ValueError()), (ValueError,), has_time=False) is Verdict.FAIL
-    assert decide(Failed(wrapping(DISK_FULL)), (ValueError,), has_time=False) is Verdict.RAISE
+    assert decide(Failed(wrapping(DISK_FULL)), (ValueError,), has_time=False) is Verdict.BLOCK
 
 
 def test_outage_that_the_caller_was_handling_does_not_excuse_the_handler():
