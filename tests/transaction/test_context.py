@@ -27,7 +27,9 @@ async def test_threads_with_a_copied_context_join_the_transaction(service):
 
 
 @sync_only
-@pytest.mark.filterwarnings("ignore:MongoClient opened before fork")
+@pytest.mark.filterwarnings(
+    "ignore:MongoClient opened before fork", "ignore:This process .* is multi-threaded"
+)
 async def test_forked_child_runs_outside_the_transaction(service):
     @service.app.once(key="key")
     def handle(key: str) -> None:
