@@ -1,8 +1,10 @@
 """`@app.once()` with the messages of one poll: each takes effect once, however they are grouped."""
 
+import gc
 import json
 import threading
 import time
+import weakref
 from collections import Counter
 from dataclasses import dataclass
 from datetime import timedelta
@@ -783,3 +785,21 @@ async def test_records_of_a_batch_expire_by_the_servers_clock_in_any_time_zone(
     stored = service.records.find_one()
     assert timedelta(0) <= stored["created"] - now < timedelta(minutes=10)
     assert stored["expires"] - stored["created"] == timedelta(days=14)
+
+
+async def test_messages_are_freed_without_the_cycle_collector(service):
+    @service.once(None)
+    async def write(batch):
+        await service.insert(1)
+
+    consumed = record(0)
+    reference = weakref.ref(consumed)
+    gc.disable()
+    try:
+        await done(write([consumed]))
+        del consumed
+        await service.wait_until(
+            lambda: reference() is None
+        )  # the event loop may still hold a step
+    finally:
+        gc.enable()

@@ -88,7 +88,7 @@ class ServerTransaction(Transaction, StatementExecutor):
         session = new_session(client, {"causal_consistency": False}, implicit=False)
         super().__init__(session, budget)
         self._client = client
-        self._is_completed_elsewhere = is_completed_elsewhere
+        self._is_completed_elsewhere: Callable[[], Steps[bool]] | None = is_completed_elsewhere
         self._log = StatementLog(client)
         self._sender = StatementSender(self.session, label, self._log, self.lifecycle, budget)
         self._lock = TicketLock(client)
@@ -275,6 +275,8 @@ class ServerTransaction(Transaction, StatementExecutor):
     def disown(self) -> None:
         """Let this process reap the transaction, in case it is still open."""
         self._sender.disown()
+        # The lookup leads to the call's arguments, which must not wait for the cycle collector.
+        self._is_completed_elsewhere = None
 
     def roll_back_to(self, savepoint: object, error: BaseException) -> None:
         """Undo a savepoint's writes by replaying the transaction without them."""
@@ -419,7 +421,8 @@ class ServerTransaction(Transaction, StatementExecutor):
     def _stop_if_completed_elsewhere(self) -> Steps[None]:
         if self._client.options.load_balanced:
             return  # the lookup would need a second connection while one is pinned
-        if (yield from self._is_completed_elsewhere()):
+        look_up = self._is_completed_elsewhere
+        if look_up is not None and (yield from look_up()):
             self.lifecycle.doom(None, retry=True)
             self.lifecycle.interrupt_if_doomed()
 
