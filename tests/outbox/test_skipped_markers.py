@@ -195,3 +195,7 @@ def test_a_paused_relay_cannot_delete_what_its_successor_has_found_lost(
         finally:
             may_wake.set()
     assert left == [2]
+
+
+# On other releases, a successor never finds a committed message lost.
+test_a_paused_relay_cannot_delete_what_its_successor_has_found_lost.__test__ = SKIPS_MARKERS
