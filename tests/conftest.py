@@ -38,7 +38,9 @@ __all__ = [
 RawClient = MongoClient[dict[str, Any]]
 
 # Uses up the warning about a missing timeout, which would land in the log of any first test.
+logging.disable()
 saferetry.MongoClient(connect=False).close()
+logging.disable(logging.NOTSET)
 
 
 @pytest.fixture(scope="session")
