@@ -118,6 +118,7 @@ LOOPS = {
     "A write with a new UUID": [
         lambda c: c.insert_many([{"_id": uuid.uuid4().hex}]),
         update(lambda: {"$addToSet": {"log": ObjectId()}}),
+        update(lambda: {"$push": {"log": {"_id": ObjectId(), "line": {"_id": ObjectId()}}}}),
     ],
     "A write in `asyncio.to_thread`": [in_new_thread(increment())],
     "A write after a delete that removed something": [
