@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import saferetry
 from saferetry import App
 from saferetry._base.steps import run
+from saferetry._outbox.relay.lease import Lease
 from saferetry._outbox.relay.pending import PendingMessages
 from saferetry._outbox.store import OutboxStore
 from tests.support import eventually, failpoint
@@ -40,7 +41,8 @@ def test_a_message_is_not_read_ahead_of_one_whose_commit_is_late(
             late = pool.submit(change, "late")
             eventually(lambda: accounts.find_one({"k": 100, "value": "late"}), 60)
             change("next")
-            pending = PendingMessages(OutboxStore(app.name, client, database_name), session)
+            store = OutboxStore(app.name, client, database_name)
+            pending = PendingMessages(store, Lease(store), session)
             messages = run(pending.oldest("changes", 10))
             late.result()
     assert [message["value"] for message in messages] == [b"first", b"late", b"next"]
