@@ -39,6 +39,7 @@ _MAX_MESSAGES = 5_000
 _MAX_BYTES = 16 * 2**20
 # What Kafka says of a topic while it creates it.
 _NOT_CREATED_YET = ("UNKNOWN_TOPIC_OR_PART", "LEADER_NOT_AVAILABLE")
+_TIMED_OUT = "_MSG_TIMED_OUT"
 
 _Part = tuple[TopicState, list[Document]]
 
@@ -177,8 +178,11 @@ class Term:
     def _block(self, topic: TopicState, head: Document, error: str) -> None:
         seconds = topic.block()
         self.run_steps(self.pending.mark(head["_id"], error))
-        detail = (
-            f"{error}: check that the topic exists, its ACLs and its limits, or give up the "
-            f"message by deleting {head['_id']!r} from {COLLECTION}"
-        )
+        if error == _TIMED_OUT:  # an outage, which is no reason to give up a message
+            detail = f"{error}: restore the brokers, or the leaders of the topic's partitions"
+        else:
+            detail = (
+                f"{error}: check that the topic exists, its ACLs and its limits, or give up the "
+                f"message by deleting {head['_id']!r} from {COLLECTION}"
+            )
         events.emit("blocked", app=self.app, handler=topic.name, seconds=seconds, detail=detail)
