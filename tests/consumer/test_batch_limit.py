@@ -9,6 +9,7 @@ from saferetry import App
 from saferetry._consumer.processing.batch_limit import BatchLimit
 from saferetry.errors import SafeRetryError
 from saferetry.testing import MockClient, feed
+from tests.support.clock import shorten_backoff
 
 
 def lengths(seconds_for, batches=6):
@@ -60,17 +61,19 @@ def test_a_trial_that_outlasts_the_poll_interval_does_not_end_the_run(shop):
 
 
 @pytest.mark.parametrize("needed", [2, 5])
-def test_a_handler_that_retries_until_it_has_more_messages_gets_them(needed):
-    app = App("shop", MockClient(), database="shop")
+def test_a_handler_that_retries_until_it_has_more_messages_gets_them(shop, monkeypatch, needed):
+    shorten_backoff(monkeypatch, 0.01, "PARTITION")
+    app = shop.app()
     done = []
 
-    @app.topic("orders", batch=True, retry_on=BlockingIOError)
+    @app.topic(shop.name, batch=True, retry_on=BlockingIOError)
     def handle(messages):
-        if len(messages) < needed and len(done) < 8:
+        if len(messages) < needed and not done:
             raise BlockingIOError
         done.extend(message.offset() for message in messages)
 
-    feed(app, "orders", *range(20))
+    shop.produce(range(20))
+    shop.consume(app)
     assert done == list(range(20))
 
 
