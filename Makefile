@@ -215,7 +215,7 @@ example: mongod packages
 	cd examples/order_service && $(WHEEL_PYTHON) -m pytest
 
 # The installers in their newest versions, as users have them.
-installers: packages
+installers: packages mongod
 	$(PYTHON) -m venv --without-pip .out/installers
 	$(BIN)/python -m pip --python .out/installers install $(PIP_OPTIONS) --upgrade poetry uv
 	PATH="$(abspath .out/installers/bin):$$PATH" $(BIN)/pytest tests/installer_cases.py

@@ -19,19 +19,30 @@ theme:
       toggle: {icon: material/weather-sunny, name: Light}
 nav:
   - index.md
-  - replica-set.md
-  - Protect existing code:
+  - The client:
+      - client.md
+      - replica-set.md
+      - retryable-writes.md
+      - deadlines.md
+  - Handlers:
       - A service or task queue: existing-service.md
-      - A Kafka consumer loop: existing-consumer.md
+      - idempotent-handlers.md
+      - transactions.md
+      - Your own sessions: sessions.md
+      - contention.md
+      - types.md
       - frameworks.md
-  - Write a new consumer:
+      - testing.md
+  - Kafka:
+      - Keep your loop: existing-consumer.md
       - Tutorial: tutorial.md
       - Consumers and batching: kafka.md
+      - partitions.md
       - typed-messages.md
       - schema-registry.md
       - dead-letters.md
       - Outbox: outbox.md
-      - testing.md
+      - outbox-relay.md
   - Operate:
       - operations.md
       - worker.md
@@ -43,16 +54,6 @@ nav:
       - repair.md
       - sharding.md
       - upgrading.md
-  - In depth:
-      - retryable-writes.md
-      - idempotent-handlers.md
-      - transactions.md
-      - types.md
-      - Your own sessions: sessions.md
-      - deadlines.md
-      - contention.md
-      - partitions.md
-      - outbox-relay.md
   - Reference:
       - guarantees.md
       - glossary.md
@@ -61,7 +62,7 @@ nav:
       - command-line.md
       - api.md
       - Changelog: changes.md
-  - Internals:
+  - For contributors:
       - architecture.md
       - design.md
       - mechanisms.md

@@ -18,14 +18,13 @@ from tests.test_docs import BLOCK, ROOT
 PROJECT = '[project]\nname = "service"\nversion = "1"\nrequires-python = ">=3.11"\n'
 INDEX = (ROOT / "docs/index.md").read_text(encoding="utf-8")
 README = (ROOT / "README.md").read_text(encoding="utf-8")
-FIRST_EXAMPLE = next(text for kind, _, text in BLOCK.findall(README) if kind == "python")
+SCRIPTS = [text for kind, title, text in BLOCK.findall(README) if kind == "python" and not title]
 
 
 @pytest.mark.parametrize("source", ["clone", "git", "wheel"])
 @pytest.mark.parametrize("installer", ["pip install", "uv add", "poetry add"])
-def test_first_example_runs_after_the_documented_installation(installer, source, tmp_path):
+def test_examples_run_after_the_documented_installation(installer, source, tmp_path, mongod):
     (tmp_path / "pyproject.toml").write_text(PROJECT)
-    (tmp_path / "example.py").write_text(FIRST_EXAMPLE)
     environment = {
         **os.environ,
         "PATH": f"{tmp_path / '.venv/bin'}:{os.environ['PATH']}",
@@ -43,5 +42,9 @@ def test_first_example_runs_after_the_documented_installation(installer, source,
     run(sys.executable, "-m", "venv", ".venv")
     run(*shlex.split(command.replace("/path/to/clone", str(location))))
 
-    expected = re.findall(r"^print\(.*\)  # (.+)$", FIRST_EXAMPLE, re.MULTILINE)
-    assert run("python", "-I", "example.py").splitlines() == expected
+    assert SCRIPTS
+    for script in SCRIPTS:
+        on_test_server = script.replace("localhost:27017", f"127.0.0.1:{mongod.port}")
+        (tmp_path / "example.py").write_text(on_test_server)
+        expected = re.findall(r"^print\(.*\)  # (.+)$", script, re.MULTILINE)
+        assert run("python", "-I", "example.py").splitlines() == expected
