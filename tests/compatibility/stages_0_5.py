@@ -35,7 +35,7 @@ def begin(uri, kafka):
     results = _printed_by(stages_0_4.begin, uri, kafka)["results"]
     with saferetry.MongoClient(uri) as client:
         connect(client)
-        results += _make_calls()
+        results += _make_calls()[0]
         _stop_consumers(client[DATABASE], SimpleNamespace(address=kafka))
         reports = reports_0_5.run_all(uri, kafka)
     print(json.dumps({"results": results, "reports": reports}))
@@ -45,11 +45,11 @@ def finish(uri, kafka):
     """Repeat every call, get the stopped consumers going, and empty the topics and the outbox."""
     with saferetry.MongoClient(uri) as client:
         connect(client)
-        results = _make_calls()
+        results, executed = _make_calls()
         reports = reports_0_5.run_all(uri, kafka)
         resume_consumers(client[DATABASE], SimpleNamespace(address=kafka))
     finished = _printed_by(stages_0_4.finish, uri, kafka)
-    print(json.dumps({**finished, "results": finished["results"] + results, "reports": reports}))
+    print(json.dumps({**finished, "results": finished["results"] + results, "reports": reports, "executed": executed}))
 
 
 def resume_consumers(database, broker):
@@ -66,7 +66,14 @@ def _printed_by(stage, *arguments):
 
 
 def _make_calls():
-    return [(name, handlers_0_3.describe(call())) for name, call in handlers_0_5.CALLS.items()]
+    """Return the result of each call, and the names of the calls whose function ran."""
+    results, executed = [], []
+    for name, call in handlers_0_5.CALLS.items():
+        before = len(handlers_0_5.executions)
+        results.append((name, handlers_0_3.describe(call())))
+        if len(handlers_0_5.executions) > before:
+            executed.append(name)
+    return results, executed
 
 
 def _stop_consumers(database, broker):

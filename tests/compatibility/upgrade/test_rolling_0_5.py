@@ -29,7 +29,9 @@ def test_release_0_5_finishes_what_this_release_has_begun(
     old = str(releases.extract("0.5", tmp_path))
     finished = processes.call("stages_0_5:finish", uri, own_kafka.address, PYTHONPATH=old)
 
-    assert finished["executions"] == []
+    # A declined message has written nothing and leaves its key free, and 0.5 looks only at the key.
+    assert finished["executed"] == ["read under a key"]
+    assert finished["executions"] == ["sync"]
     assert finished["results"] == begun["results"]
     for released, current in zip(finished["reports"], begun["reports"], strict=True):
         if released["name"] != "status of an outbox":  # its items may be overdue by now
