@@ -12,6 +12,7 @@ import inspect
 import logging
 import re
 import typing
+from collections.abc import Iterator
 from types import NoneType, SimpleNamespace
 from typing import Annotated, Any, TypeVar, Union, get_args, get_origin
 
@@ -162,30 +163,31 @@ class _Parameter:
         if not KNOWS_INTERPRETER:
             self._warn_if_in_doubt(declared)
             return False
-        function: Any = self._function
-        while hasattr(function, "__code__"):
+        for function in self._layers():
             flow = flow_of(function.__code__)
             if self._calls_message_method(flow, function):
                 return True
             if _converts_argument(flow, function):
                 return not _uses_argument_as(flow, declared)
-            function = getattr(function, "__wrapped__", None)
         return False
+
+    def _layers(self) -> Iterator[Any]:
+        """Yield the decorators' wrappers from the outermost inwards, and then the handler."""
+        function: Any = self._function
+        while hasattr(function, "__code__"):
+            yield function
+            function = getattr(function, "__wrapped__", None)
 
     def _warn_if_in_doubt(self, declared: Any) -> None:
         """Say that the annotation is trusted, although the code may call `message.value()`."""
         if any("value" in (*dir(each), *annotated_names(each)) for each in _members(declared)):
             return
-        function: Any = self._function
-        while hasattr(function, "__code__"):
-            if mentions(function.__code__, "value"):
-                _log.warning(
-                    "%s is followed as it stands, because saferetry cannot read compiled code on "
-                    "this version of Python. If the code calls message.value(), write Message[...]",
-                    self._subject,
-                )
-                return
-            function = getattr(function, "__wrapped__", None)
+        if any(mentions(function.__code__, "value") for function in self._layers()):
+            _log.warning(
+                "%s is followed as it stands, because saferetry cannot read compiled code on "
+                "this version of Python. If the code calls message.value(), write Message[...]",
+                self._subject,
+            )
 
     def _calls_message_method(self, flow: ArgumentFlow, function: Any) -> bool:
         """Return whether a function contains `message.value()`."""

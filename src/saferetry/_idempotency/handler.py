@@ -307,7 +307,7 @@ class Handler:
 def _delivery_of(arguments: Mapping[str, Any], fingerprint: Fingerprint) -> str:
     """Return a hash that is equal only if the same messages come again, with the same arguments."""
     places = [
-        f"{message.position}@{message.content['timestamp']}"  # a recreated topic reuses positions
+        f"{message.position}@{message.timestamp}"  # a recreated topic reuses positions
         for name in sorted(arguments)
         if holds_messages(arguments[name])
         for message in messages_in(arguments[name])

@@ -57,6 +57,11 @@ def chains_by_id(all_keys: Keys) -> list[Chain]:
     return chains
 
 
+def has_operators(value: object) -> bool:
+    """Return whether a condition or an update consists of operators, and is not a plain value."""
+    return isinstance(value, Mapping) and any(name.startswith("$") for name in value)
+
+
 def equal_to(values: Document) -> Document:
     """Return a filter for the documents that have these values."""
     return {field: {"$eq": value} for field, value in values.items()}
@@ -105,7 +110,7 @@ def _equalities(query: Document, codec: CodecOptions[Any]) -> dict[str, object]:
     equalities = {}
     for field, condition in as_sent(query, codec).items():
         value = condition
-        if isinstance(condition, Mapping) and any(name.startswith("$") for name in condition):
+        if has_operators(condition):
             if "$eq" not in condition:
                 continue
             value = condition["$eq"]

@@ -15,7 +15,7 @@ from bson.codec_options import CodecOptions
 
 from saferetry._driver.bulk import WriteOperation
 from saferetry._driver.types import Document
-from saferetry._retry.document_keys import as_sent
+from saferetry._retry.document_keys import as_sent, has_operators
 
 Path: TypeAlias = tuple[str, ...]  # the parts of a field's name
 
@@ -127,14 +127,14 @@ def effect_of(write: WriteOperation, key: Collection[str], codec: CodecOptions[A
     conditions = {
         name: condition
         for name, condition in statement["q"].items()
-        if name not in key or (_has_operators(condition) and len(condition) > 1)
+        if name not in key or (has_operators(condition) and len(condition) > 1)
     }
     if write.kind == "delete":
         return Effect(write, conditions, [Change(WHOLE, "$unset")])
     update = statement["u"]
     is_understood = "sort" not in statement
     changes = [Change(WHOLE, COMPUTED)]
-    if _has_operators(update):
+    if has_operators(update):
         is_understood &= all(
             name in (*_LOCAL_OPERATORS, "$rename") and isinstance(fields, Mapping)
             for name, fields in update.items()
@@ -180,13 +180,9 @@ def _tested_paths(query: Document) -> Iterator[Path]:
             yield WHOLE if name.startswith("$") else path_of(name)
 
 
-def _has_operators(value: object) -> bool:
-    return isinstance(value, Mapping) and any(name.startswith("$") for name in value)
-
-
 def _holds(condition: Any, value: Any) -> bool | None:
     """Return whether a value meets a filter's condition; None if only the server can tell."""
-    if not _has_operators(condition):
+    if not has_operators(condition):
         condition = {"$eq": condition}
     if len(condition) > 1:
         return all(_holds({name: condition[name]}, value) for name in condition) or None

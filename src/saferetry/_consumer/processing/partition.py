@@ -373,12 +373,12 @@ class Partition:
         """Suspend processing, leaving the worker free for other partitions."""
         self.is_retrying = True
         # MongoDB's errors have had their backoff in the worker, and asking for a letter is free.
-        is_transient = classify(exc, has_authenticated=True).may_pass
-        is_short = is_transient or isinstance(exc, DeadLetterPendingError)
+        fault = classify(exc, has_authenticated=True)
+        is_short = fault.may_pass or isinstance(exc, DeadLetterPendingError)
         self._pause.start(grows=not is_short)
         if self._pause.take_warning():
             reason = with_reason(error_name(exc), exc)
-            if classify(exc, has_authenticated=True) is Fault.PERMANENT:
+            if fault is Fault.PERMANENT:
                 reason += f". It will not pass without an operator:\n{format_for_log(exc)}"
             _log.warning(
                 "%s is paused at offset %s: %s",
