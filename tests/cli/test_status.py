@@ -259,7 +259,9 @@ def test_messages_that_retention_has_deleted(shop, app):
     assert status(shop)["problems"] == {}
 
 
-def test_the_outbox_of_an_async_app_without_topics(shop, async_client, database, expose):
+@pytest.mark.parametrize("is_held", [False, True])
+def test_the_outbox_of_an_async_app_without_topics(is_held, shop, async_client, database, expose):
+    held = {"held": {"partition": 0, "first": 0, "last": 0}} if is_held else {}
     app = expose(App(shop.name, async_client, database=database.name))
     for name in ("notify", "unclaimed", "failing"):
         app.after_commit(name=name)(lambda: None)
@@ -269,7 +271,7 @@ def test_the_outbox_of_an_async_app_without_topics(shop, async_client, database,
     database.saferetry_outbox.insert_many(
         [
             {**old, "id": "1", "topic": "missing", "error": "UNKNOWN_TOPIC_OR_PART"},
-            {**old, "id": "2", "topic": "unseen", "held": {"partition": 0, "first": 0, "last": 0}},
+            {**old, "id": "2", "topic": "unseen", **held},
             {**call, "id": "3", "call": "unclaimed", "due": now},
             {**call, "id": "4", "call": "failing", "due": now, "error": "OSError"},
             {**call, "id": "5", "call": "notify", "parked": now, "error": "E", "reason": "\x1b[2J"},
@@ -278,8 +280,9 @@ def test_the_outbox_of_an_async_app_without_topics(shop, async_client, database,
     report = status(shop, "--json")
     assert report["outbox"]["blocked_topics"] == {"missing": "UNKNOWN_TOPIC_OR_PART"}
     assert [report["outbox"][kind] for kind in ("messages", "calls", "parked")] == [2, 2, 1]
-    assert report["outbox"]["held"] == 1
-    assert "Outbox: messages 2 (1 held)," in run_cli("status", REFERENCE).stdout
+    assert report["outbox"]["held"] == (1 if is_held else 0)
+    summary = "Outbox: messages 2 (1 held)," if is_held else "Outbox: messages 2,"
+    assert summary in run_cli("status", REFERENCE).stdout
     assert list(report["problems"]) == [
         "blocked_topic",
         "messages_overdue",
