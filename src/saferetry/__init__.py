@@ -56,7 +56,7 @@ from pymongo import uri_parser as uri_parser
 from pymongo import write_concern as write_concern
 
 from saferetry import _deprecated, errors, events
-from saferetry._retry.repeatable import repeatable
+from saferetry._retry.guard.repeatable import repeatable
 from saferetry._submodules import register_submodules as _register_submodules
 from saferetry.client import AsyncMongoClient, MongoClient
 from saferetry.settings import Settings

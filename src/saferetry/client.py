@@ -29,11 +29,11 @@ from saferetry._driver.operation import TRANSACTION_ENDS, WRITE_COMMANDS, Operat
 from saferetry._driver.topology import set_up_mistake
 from saferetry._driver.types import AnyClient
 from saferetry._driver.waits import configured_socket_timeout
-from saferetry._retry.call_deadline import deadline_for
 from saferetry._retry.client_state import ClientState, live_clients, new_state
 from saferetry._retry.compat_hooks import compat_hooks
-from saferetry._retry.multi_write import forget_removed
-from saferetry._retry.operation_deadline import run_within_deadline
+from saferetry._retry.deadlines.call_deadline import deadline_for
+from saferetry._retry.deadlines.operation_deadline import run_within_deadline
+from saferetry._retry.guard.multi_write import forget_removed
 from saferetry._retry.unreleased import kill_unreleased
 from saferetry.errors import ConfigurationError
 from saferetry.settings import Settings, has_chosen_socket_timeout

@@ -14,8 +14,8 @@ from pymongo.errors import AutoReconnect
 from saferetry import App
 from saferetry._driver.bulk import Namespace, WriteOperation
 from saferetry._driver.resend import Resend
-from saferetry._retry import no_ops
-from saferetry._retry.document_keys import group_by, key_of
+from saferetry._retry.resend import no_ops
+from saferetry._retry.resend.document_keys import group_by, key_of
 from tests.support import PATIENCE, Fault, eventually
 from tests.support.driving import done
 

@@ -8,9 +8,9 @@ from pymongo import DeleteOne, ReplaceOne, UpdateOne
 from pymongo.errors import AutoReconnect
 
 from saferetry._driver.bulk import Namespace, WriteOperation
-from saferetry._retry import no_ops
-from saferetry._retry.document_keys import chains_by_key, keys_of
-from saferetry._retry.gaps import History, UnsettledGapError, plan_for_pieces
+from saferetry._retry.resend import no_ops
+from saferetry._retry.resend.document_keys import chains_by_key, keys_of
+from saferetry._retry.resend.gaps import History, UnsettledGapError, plan_for_pieces
 from tests.support.driving import done
 from tests.support.store import short_backoff
 

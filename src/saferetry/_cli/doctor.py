@@ -34,8 +34,8 @@ from saferetry._health.stored import StoredState
 from saferetry._idempotency.store import COLLECTION as RECORDS_COLLECTION
 from saferetry._outbox.store import COLLECTION as OUTBOX_COLLECTION
 from saferetry._retry.client_state import state_of
+from saferetry._retry.deadlines.max_time import WAIT_GROWTH
 from saferetry._retry.loop import MIN_SOCKET_TIMEOUTS
-from saferetry._retry.max_time import WAIT_GROWTH
 from saferetry._transaction.budget import contention_limit
 from saferetry.client import MongoClient, claim_timeout_warning
 from saferetry.errors import SafeRetryError

@@ -47,8 +47,8 @@ from saferetry._driver.operation import Operation
 from saferetry._driver.types import AnyClient, AnySession
 from saferetry._retry.client_state import ClientState, state_of
 from saferetry._retry.compat_hooks import compat_hooks
+from saferetry._retry.guard.repeatable import is_repeatable
 from saferetry._retry.loop import RetryLoop
-from saferetry._retry.repeatable import is_repeatable
 
 OWNERS = (Collection, AsyncCollection, Database, AsyncDatabase, MongoClient, AsyncMongoClient)
 GRIDFS_CURSORS: tuple[Any, ...] = (GridOutCursor, AsyncGridOutCursor)

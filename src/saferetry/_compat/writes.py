@@ -18,7 +18,7 @@ from saferetry._compat.records import Record, Write
 from saferetry._compat.reports import CallReport, Outcome, WriteView
 from saferetry._compat.settings import settings_of
 from saferetry._driver.binding import current_transaction
-from saferetry._retry.repeatable import is_repeatable
+from saferetry._retry.guard.repeatable import is_repeatable
 from saferetry.errors import RetryRefusedError
 
 NOTHING_SENT = "so nothing was sent."  # how the client's note on such an error ends

@@ -18,10 +18,10 @@ from saferetry._health.letters import WaitingLetters
 from saferetry._health.model import AppReport, Release
 from saferetry._health.problems import STORED_KINDS, problems_in
 from saferetry._health.stored import StoredState
+from saferetry._idempotency.setup import add_optional_index
 from saferetry._kafka.config import KafkaConfig
 from saferetry._outbox import backlog
 from saferetry._outbox.store import OutboxStore
-from saferetry._retry.setup import add_optional_index
 from saferetry._runtime import lag
 from saferetry._runtime.background import in_background
 from saferetry._runtime.blocking import StepRunner

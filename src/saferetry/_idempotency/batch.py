@@ -23,7 +23,7 @@ from saferetry._idempotency.invocation import Fallback, Invocation
 from saferetry._idempotency.store import RecordStore
 from saferetry._identity.batch import BatchIdentity
 from saferetry._identity.polled_batch import PolledBatch
-from saferetry._retry.call_deadline import deadline_for
+from saferetry._retry.deadlines.call_deadline import deadline_for
 
 # The batches whose functions are running. They record the messages of a recursive call.
 _enclosing_batches: ContextVar[tuple[BatchIdentity, ...]] = ContextVar(

@@ -42,8 +42,8 @@ from saferetry._idempotency.model import (
 from saferetry._idempotency.nested import emit_outside_transaction, run_nested
 from saferetry._idempotency.store import RecordStore
 from saferetry._idempotency.verdict import Verdict, decide
-from saferetry._retry.call_deadline import deadline_for
 from saferetry._retry.client_state import state_of
+from saferetry._retry.deadlines.call_deadline import deadline_for
 from saferetry._retry.retry_log import CallLabel, current_retry_log
 from saferetry._transaction.base import Transaction
 from saferetry._transaction.budget import RetryBudget

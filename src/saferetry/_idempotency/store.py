@@ -39,10 +39,10 @@ from saferetry._driver.types import (
     in_session,
 )
 from saferetry._idempotency.model import AlreadyCompletedError, CompletionStore
+from saferetry._idempotency.setup import Setup
 from saferetry._identity.batch import BatchIdentity
 from saferetry._identity.call import DELIVERY_FIELD, DETAILS_FIELD, CallIdentity
 from saferetry._retry.client_state import state_of
-from saferetry._retry.setup import Setup
 from saferetry._transaction.durability import majority_wait_seconds
 from saferetry._values.codec import Encoded
 from saferetry._values.serialization import MAX_DOCUMENT_BYTES, codec_of

@@ -40,7 +40,7 @@ from saferetry._base import clock, own_collections
 from saferetry._base.steps import Steps
 from saferetry._driver.binding import current_transaction
 from saferetry._driver.types import AnyClient, AnyCollection, AnySession, Document, in_session
-from saferetry._retry.setup import Setup, add_optional_index
+from saferetry._idempotency.setup import Setup, add_optional_index
 from saferetry._transaction.base import Transaction
 from saferetry._transaction.deployment import deployment_of
 from saferetry._transaction.staging import Destination

@@ -7,8 +7,8 @@ from typing import cast
 from weakref import WeakValueDictionary
 
 from saferetry._driver.types import Address, AnyClient
+from saferetry._retry.deadlines.poll_share import PollSettings
 from saferetry._retry.pacing import Pacer
-from saferetry._retry.poll_share import PollSettings
 from saferetry.settings import Settings, Variables, read_variables
 
 # By `id`, because clients of one cluster are equal. A handler of release 0.1 need not name its own.

@@ -47,10 +47,8 @@ from saferetry._driver.timeouts import enclosing_timeout, remaining_timeout
 from saferetry._driver.topology import STANDALONE_REMEDY
 from saferetry._driver.types import Address, AnySession, Command, Document
 from saferetry._retry.client_state import ClientState
-from saferetry._retry.earlier_copies import check_no_copy_is_running
-from saferetry._retry.max_time import TimeLimit, may_be_limited
-from saferetry._retry.multi_write import MultiWrite, multi_write_of, note_result
-from saferetry._retry.no_ops import OrderedCommand
+from saferetry._retry.deadlines.max_time import TimeLimit, may_be_limited
+from saferetry._retry.guard.multi_write import MultiWrite, multi_write_of, note_result
 from saferetry._retry.outcome import (
     has_written,
     is_shard_failure,
@@ -58,8 +56,10 @@ from saferetry._retry.outcome import (
     was_rejected,
 )
 from saferetry._retry.reaper import MAX_IDLE_OTHER_APP, reap_abandoned
+from saferetry._retry.resend.earlier_copies import check_no_copy_is_running
+from saferetry._retry.resend.no_ops import OrderedCommand
+from saferetry._retry.resend.shard_targeting import check_upserts
 from saferetry._retry.retry_log import RetryLog, current_retry_log
-from saferetry._retry.shard_targeting import check_upserts
 from saferetry._retry.unreleased import kill_unreleased
 from saferetry.errors import RetryRefusedError
 

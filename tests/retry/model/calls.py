@@ -17,7 +17,7 @@ from pymongo.database import Database
 
 from saferetry._driver.bulk import WriteOperation
 from saferetry._driver.resend import UnsafeResendError
-from saferetry._retry.no_ops import OrderedCommand
+from saferetry._retry.resend.no_ops import OrderedCommand
 from tests.retry.model.programs import Program, draw_program
 from tests.retry.model.server import Count, Evaluate, key_of, run_cases
 

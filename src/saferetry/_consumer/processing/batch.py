@@ -21,7 +21,7 @@ from saferetry._idempotency.model import Committed, Failed, Failure, Outcome
 from saferetry._identity.call import CallIdentity
 from saferetry._identity.messages import MessageSnapshot
 from saferetry._kafka.messages import headers_of, offset_of
-from saferetry._retry.repeatable import guard_off
+from saferetry._retry.guard.repeatable import guard_off
 from saferetry._runtime import tracing
 from saferetry._runtime.blocking import StepRunner
 from saferetry._transaction.base import Transaction

@@ -30,9 +30,9 @@ from saferetry._consumer.offsets import letter_state
 from saferetry._consumer.offsets.letter_state import RedriveState
 from saferetry._consumer.offsets.store import offsets_collection, progress_of
 from saferetry._driver.types import AnyClient, Document
+from saferetry._idempotency.setup import add_optional_index
 from saferetry._kafka.messages import headers_of, origin_of
 from saferetry._kafka.origins import Origin, parse_origin
-from saferetry._retry.setup import add_optional_index
 
 _CREATE = {"$setOnInsert": {"at": None}}
 _PAGE_LENGTH = 1000

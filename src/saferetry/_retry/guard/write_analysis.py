@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 from saferetry._base import clock
 from saferetry._driver.bulk import Namespace, WriteOperation
 from saferetry._driver.types import Document
-from saferetry._retry.effects import COMPARISONS
+from saferetry._retry.resend.effects import COMPARISONS
 
 _Path: TypeAlias = tuple[str, ...]  # the parts of a field's name, without array positions
 

@@ -18,8 +18,14 @@ from saferetry._base.steps import Steps
 from saferetry._driver.bulk import WriteOperation, write_errors_in
 from saferetry._driver.resend import Resend, UnsafeResendError, bulk_write_op, writes_of
 from saferetry._driver.types import Command
-from saferetry._retry.document_keys import Chain, chains_by_id, chains_by_key, equal_to, keys_of
-from saferetry._retry.gaps import (
+from saferetry._retry.resend.document_keys import (
+    Chain,
+    chains_by_id,
+    chains_by_key,
+    equal_to,
+    keys_of,
+)
+from saferetry._retry.resend.gaps import (
     History,
     Plan,
     UnsettledGapError,
@@ -28,8 +34,8 @@ from saferetry._retry.gaps import (
     plan_for_one_piece,
     plan_for_pieces,
 )
-from saferetry._retry.reordering import OrderCheck, depends_on_order
-from saferetry._retry.shard_targeting import NO_CHANGE, shard_for
+from saferetry._retry.resend.reordering import OrderCheck, depends_on_order
+from saferetry._retry.resend.shard_targeting import NO_CHANGE, shard_for
 
 NO_MATCH: Mapping[str, object] = {"_id": {"$in": []}}
 

@@ -15,7 +15,7 @@ from bson.codec_options import CodecOptions
 
 from saferetry._driver.bulk import WriteOperation
 from saferetry._driver.types import Document
-from saferetry._retry.document_keys import as_sent, has_operators
+from saferetry._retry.resend.document_keys import as_sent, has_operators
 
 Path: TypeAlias = tuple[str, ...]  # the parts of a field's name
 

@@ -20,8 +20,8 @@ from saferetry._base.steps import Steps
 from saferetry._driver.bulk import Namespace, WriteOperation
 from saferetry._driver.resend import Resend, UnsafeResendError
 from saferetry._driver.types import Command, Document
-from saferetry._retry.document_keys import Keys, chains_by_key, comparable, equal_to, keys_of
-from saferetry._retry.effects import Effect, Path, contains, effect_of
+from saferetry._retry.resend.document_keys import Keys, chains_by_key, comparable, equal_to, keys_of
+from saferetry._retry.resend.effects import Effect, Path, contains, effect_of
 
 _FILTERS_PER_QUERY = 1_000
 

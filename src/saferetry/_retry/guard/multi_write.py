@@ -30,11 +30,11 @@ from saferetry._driver.operation import CODEC_ERRORS, Operation
 from saferetry._driver.removal import Removal
 from saferetry._driver.resend import writes_of
 from saferetry._driver.types import Command, Document
-from saferetry._retry.no_ops import NO_MATCH
+from saferetry._retry.guard.repeatable import is_guard_off
+from saferetry._retry.guard.write_analysis import accumulates, is_multi, lasting
+from saferetry._retry.guard.write_comparison import FailedStatements, has_generated_id
 from saferetry._retry.outcome import has_written, reports_no_change
-from saferetry._retry.repeatable import is_guard_off
-from saferetry._retry.write_analysis import accumulates, is_multi, lasting
-from saferetry._retry.write_comparison import FailedStatements, has_generated_id
+from saferetry._retry.resend.no_ops import NO_MATCH
 from saferetry.errors import RetryRefusedError
 
 REFUSAL_WINDOW = 60.0  # seconds; an application's retry loop comes back sooner

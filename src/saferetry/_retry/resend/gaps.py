@@ -23,8 +23,16 @@ from bson.codec_options import CodecOptions
 from saferetry._driver.bulk import WriteOperation
 from saferetry._driver.operation import CODEC_ERRORS
 from saferetry._driver.types import Document
-from saferetry._retry.document_keys import Chain, keys_of, shared_fields
-from saferetry._retry.effects import WHOLE, Change, Effect, Path, contains, effect_of, may_overlap
+from saferetry._retry.resend.document_keys import Chain, keys_of, shared_fields
+from saferetry._retry.resend.effects import (
+    WHOLE,
+    Change,
+    Effect,
+    Path,
+    contains,
+    effect_of,
+    may_overlap,
+)
 
 _ASSIGNING = {"$set", "$unset"}
 # Each commutes with itself on one field. MongoDB promises no order for the elements of a set.

@@ -1,0 +1,1 @@
+"""How long a call, an operation and each of its sends may take."""
