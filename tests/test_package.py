@@ -30,7 +30,7 @@ OPTIONAL = {
 }
 OPTIONAL |= {"filelock", "platformdirs", "rattler"}  # for downloading MongoDB
 
-# What docs/architecture.md tells a reviewer of the drop-in to read.
+# What docs/contributing/architecture.md tells a reviewer of the drop-in to read.
 DROP_IN = {
     "_aliases",
     "_base",
