@@ -150,6 +150,7 @@ class App:
                 user could get another's result. If a method's objects write to different
                 collections, the key must distinguish them; a key function can take `self`.
             same: the parameters that must be equal in a repeated call; by default all of them.
+                `errors.KeyReusedError` explains how they are compared.
             retry_on: the handler's own exceptions after which it is retried with backoff.
             on_failure: called with a `Failure` instead of raising. Its writes and result are
                 committed under the key. If no key could be derived, it runs at every call.
@@ -212,6 +213,8 @@ class App:
                 dataclass for JSON, a Protobuf class, a function of the bytes, or a Confluent
                 deserializer. The handler gets a `saferetry.Message`, unless it is annotated with
                 the value's type, or with a model as which the decoded data is validated.
+                A function with two required parameters also gets a `SerializationContext`, and an
+                async handler's may be async. It runs outside the transaction, for each attempt.
             max_batch_size: how many messages may share a transaction; by default 1, or 500 with
                 `batch` or `buffer_writes`. More is faster, but effects outside MongoDB may then be
                 repeated for messages that did not fail. The messages read from one snapshot, and a
@@ -416,7 +419,9 @@ class App:
 
         Args:
             kafka: "host:port", or a librdkafka configuration. The app's name is the consumer group.
-                `auto.offset.reset` defaults to "earliest". Without it, only after-commit calls run.
+                `auto.offset.reset` defaults to "earliest". saferetry overrides `enable.auto.*`,
+                `enable.partition.eof` and `partition.assignment.strategy`. Without `kafka`, only
+                after-commit calls run.
             workers: how many partitions, and how many after-commit calls, are processed at a time.
             shutdown_timeout: the seconds from a stop until `run` returns at the latest. In that
                 time it finishes the work in flight, drains the outbox and leaves the consumer
@@ -445,6 +450,7 @@ class App:
 
         It installs no signal handlers. Async handlers run in the caller's event loop, and sync ones
         in threads. A cancellation is a graceful stop, and is raised once the shutdown has ended.
+        An `AsyncMongoClient` works only in the loop that first used it.
 
         Raises:
             ConfigurationError: the app or the configuration is invalid.
@@ -459,7 +465,7 @@ class App:
     def stop(self) -> None:
         """Ask every `run` and `serve` of this app to return. Thread-safe.
 
-        If the app has never run, its first run returns at once.
+        If the app has never run, its first run returns at once. Between runs, it has no effect.
         """
         self._runs.stop()
 

@@ -95,7 +95,23 @@ class RetryRefusedError(SafeRetryError):
 
 
 class KeyReusedError(SafeRetryError):
-    """An idempotency key was reused for different work. The handler did not run."""
+    """An idempotency key was reused for different work. The handler did not run.
+
+    Arguments are compared by value: `20` equals `20.0` and `Decimal("20.00")`, but `0.1` is not
+    `Decimal("0.1")`. A tuple equals a list, a mapping has no order, and a naive datetime is in UTC.
+
+    - A model, dataclass or plain enum is compared by its class name and content, even if private.
+    - A Kafka message is compared by its topic, key, value, timestamp and headers.
+    - A database or collection is compared by name, and `self` by its class and its databases.
+
+    These differences are ignored, because a genuine repeat can have them:
+
+    - an ObjectId in `_id` or Beanie's `id`, or digits below a millisecond, that only one call has;
+    - an argument or field that equals its default, even if a release has changed the default;
+    - a UUID, ObjectId or datetime that a Pydantic `default_factory` generated;
+    - under your own `key`, the timestamp, tracing headers, `correlation_id` and `saferetry-id` of a
+      message that a producer has sent again.
+    """
 
 
 class StoredValueError(SafeRetryError):

@@ -1,12 +1,6 @@
 """Ready-made metrics for Prometheus and OpenTelemetry, and spans for Kafka messages.
 
-Both get the same metrics: `saferetry_events_total` by kind, app, handler and error type (see
-`events.Event`), `saferetry_record_seconds`, the duration of the handler calls that committed,
-`saferetry_contention_seconds`, their waits for contended documents by collection, and
-`saferetry_consumer_lag` for each Kafka partition that is assigned to this process. In `App.run`,
-`saferetry_outbox_items` and `saferetry_outbox_oldest_seconds` follow `App.backlog`, and
-`saferetry_dead_letters`, `saferetry_consumer_in_flight_seconds` and `saferetry_problems` follow
-the stored state that `saferetry status` shows.
+Both get the same metrics, which docs/reference.md#metrics lists.
 Alert on the kinds "gave_up", "failed", "paused", "blocked", "parked", "unready" and "stopped".
 """
 
@@ -184,6 +178,7 @@ def trace_messages(tracer_provider: TracerProvider | None = None) -> None:
 
     The span continues the trace in the message's headers, is current while the handler runs, and
     ends with the transaction. Published messages and after-commit calls carry the trace on.
+    A batch handler runs in a further span, which links to those of its messages.
 
     Args:
         tracer_provider: by default the global one.

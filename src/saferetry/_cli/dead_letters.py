@@ -94,7 +94,7 @@ _Owner = Annotated[
     str | None,
     typer.Option("--app", metavar="NAME", help="The letters of this app, such as a former name."),
 ]
-_Json = Annotated[bool, typer.Option("--json", help="Print a JSON object a line.")]
+_Json = Annotated[bool, typer.Option("--json", help="Print one JSON object per line.")]
 
 
 @app.command("list")
@@ -112,7 +112,11 @@ def list_letters(
     owner: _Owner = None,
     as_json: _Json = False,
 ) -> None:
-    """List each failed message's origin, time, state, key and reason."""
+    """List each failed message's origin, time, state, key and reason.
+
+    The JSON fields are `origin`, `timestamp`, `error`, `state`, `key` and `reason`. Here and in the
+    other commands, `--origin`, `--key` and `--error` can be given several times.
+    """
     selection = _select(origins or [], keys, errors, since, until)
     queue, _ = _open(reference, uri, kafka, source, owner)
     states: Counter[str] = Counter()
@@ -152,6 +156,7 @@ def show(
 ) -> None:
     """Show failed messages in full, with their headers and values.
 
+    The JSON has the fields of `list`, and `headers`, `value` and `value_base64`.
     Exits with status 1 if there is no such message.
     """
     selection = _select((named or []) + (origins or []), keys, errors, since, until)
@@ -198,8 +203,8 @@ def redrive(
 ) -> None:
     """Run the app's handlers, in this process, for the waiting messages.
 
-    Each takes effect once, so the command can be interrupted and repeated.
-    Exits with status 1 if a message fails again.
+    Each takes effect once, so the command can be interrupted and repeated. With
+    `transaction=False`, it takes effect at least once. Exits with status 1 if one fails again.
     """
     selection = _select(origins or [], keys, errors, since, until)
     queue, registry = _open(reference, uri, kafka, source)

@@ -68,7 +68,7 @@ def seek(
             "--from",
             metavar="WHERE",
             help="An offset, earliest, latest, committed (the group's offset in Kafka), "
-            "an ISO 8601 time, or an age such as 1h.",
+            "an ISO 8601 time (by default in UTC), or an age such as 45s, 30m, 1h, 7d or 2w.",
         ),
     ] = "",
     partition: Annotated[

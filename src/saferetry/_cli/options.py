@@ -36,7 +36,7 @@ from saferetry.errors import ConfigurationError, SafeRetryError
 URI_VARIABLE = "MONGODB_URI"
 KAFKA_HELP = (
     "A broker's host:port, a file of librdkafka's name=value lines, or a dict of them as "
-    "MODULE:NAME. Overrides SAFERETRY_KAFKA_*."
+    "MODULE:NAME. Its settings override those in `SAFERETRY_KAFKA_*`."
 )
 
 AppReference = Annotated[

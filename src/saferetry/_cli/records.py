@@ -21,14 +21,14 @@ _LABEL_WIDTH = 7
 _MAX_RESULT_LENGTH = 500
 
 HandlerName = Annotated[
-    str, typer.Argument(metavar="HANDLER", help="The function's name, or its name=.")
+    str, typer.Argument(metavar="HANDLER", help="The function's name or `name=`, or Class.method.")
 ]
 Keys = Annotated[
     list[str],
     typer.Argument(
         metavar="KEY",
-        help="Idempotency keys. Give a composite key as its parts or as a JSON array, and a "
-        "Kafka message as topic/partition/offset.",
+        help="Idempotency keys. Give a composite key as its parts or as a JSON array, a Kafka "
+        "message as topic/partition/offset, and bytes that are not UTF-8 as hex.",
     ),
 ]
 
@@ -44,7 +44,12 @@ def show(
     uri: Uri = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one object per key.")] = False,
 ) -> None:
-    """Show whether the calls with these keys have completed, when, and with what result."""
+    """Show whether the calls with these keys have completed, when, and with what result.
+
+    A key's state is `completed` if it has a record, or `unknown` if the database cannot tell. A
+    topic's message may also be `pending`, `failed`, `redriven` or `passed`. The last means only
+    that the consumer is beyond it: it may have gone to `on_failure`, or a seek may have dropped it.
+    """
     finder, run_steps, _ = _open(reference, uri, handler)
     answers = run_steps(finder.look_up(keys))
     if as_json:
@@ -58,7 +63,7 @@ def show(
 def forget(
     reference: AppReference, handler: HandlerName, keys: Keys, *, uri: Uri = None, yes: Yes = False
 ) -> None:
-    """Delete the records of these keys, so that their next calls run again."""
+    """Delete the records of these keys, so that their next calls run again. No write is undone."""
     finder, run_steps, registry = _open(reference, uri, handler)
     answers = run_steps(finder.look_up(keys))
     records = [record for answer in answers for record in (*answer.records, *answer.declined)]

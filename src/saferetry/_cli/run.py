@@ -74,8 +74,9 @@ def run(
 ) -> None:
     """Consume an app's topics and deliver its outbox, until SIGTERM or Ctrl-C.
 
-    Exits with status 0 after a clean stop, 1 after an error, 2 if the configuration is wrong, and 3 if the shutdown timeout has cut work short. SIGUSR1 prints the stack of every thread.
-    """  # noqa: E501 - the help keeps a paragraph's line breaks
+    Exits with status 0 after a clean stop, 1 after an error, 2 if the configuration is wrong, and
+    3 if the shutdown timeout has cut work short. SIGUSR1 prints the stack of every thread.
+    """
     print_stacks_on_signal()
     worker = _Worker(reference, log_format)
     with stop_on_signals(worker.stop):

@@ -65,6 +65,16 @@ def status(
     """Show an app's lag, failures and outbox, and a remedy for each problem.
 
     It changes nothing, and needs no running consumer. Exits with status 1 if there is a problem.
+    Lag alone is no problem, and the command does not check that consumers run. A dash or `null` is
+    an unknown value. In JSON, each of the `problems` has a `summary`, `remedies` and a `kind`:
+
+    - Servers: `kafka_unknown`, `standalone`, `unauthorized`.
+    - Missing offsets: `no_offsets`, `offset_missing`, `offset_required`.
+    - A changed log: `log_truncated`, `messages_deleted`, `other_cluster`.
+    - Consumed messages: `message_stuck`, `failure_streak`, `dead_letters`, `lost_letters`.
+    - Published messages: `blocked_topic`, `messages_overdue`.
+    - After-commit calls: `calls_failing`, `calls_overdue`, `parked_calls`.
+    - Work that this release cannot process: `unknown_calls`, `unknown_letters`, `other_app`.
     """
     app = load_app(reference, uri)
     settings = find_kafka_config(kafka)

@@ -166,7 +166,9 @@ class MockClient(_Adapter):
     Each instance is a separate server. Pass it to an `App`, or set `app.client` if the handlers
     are decorated already. Handlers run one at a time, so there are no write conflicts. It has no
     GridFS, and supports only mongomock's queries and updates. `retry_on` gives up after one
-    second. Of the arguments, only the default database in `host` and `tz_aware` count.
+    second. Of the arguments, only the default database in `host` and `tz_aware` count. Your own
+    transactions work only inside a handler. A direct call of a topic's handler also takes a stub or
+    the decoded value, which counts as a new message each time.
 
     Example:
         client = MockClient()
