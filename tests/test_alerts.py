@@ -21,6 +21,8 @@ ROOT = Path(__file__).resolve().parent.parent
 RULES = (ROOT / "examples/prometheus/alerts.yml").read_text(encoding="utf-8")
 RULE_TESTS = (ROOT / "examples/prometheus/alerts_test.yml").read_text(encoding="utf-8")
 RUNBOOK = (ROOT / "docs/runbook.md").read_text(encoding="utf-8")
+RECOVERY = (ROOT / "docs/recovery.md").read_text(encoding="utf-8")
+COMMANDS = sorted(set(re.findall(r"(?m)^ *saferetry (.+)$", RUNBOOK + RECOVERY)))
 ALERTS = re.findall(r"- alert: (\w+)", RULES)
 
 
@@ -76,7 +78,7 @@ def test_each_alert_has_a_rule_test_and_an_entry_in_the_runbook():
     assert re.findall(r"runbook: docs/runbook.md#(\w+)", RULES) == list(map(str.lower, ALERTS))
 
 
-@pytest.mark.parametrize("line", sorted(set(re.findall(r"(?m)^ *saferetry (.+)$", RUNBOOK))))
+@pytest.mark.parametrize("line", COMMANDS)
 def test_the_command_line_accepts_each_command_of_the_runbook(line):
     command = typer.main.get_command(command_line)
     words = shlex.split(line)

@@ -1,4 +1,4 @@
-"""An operator who knows nothing but the runbook."""
+"""An operator who knows nothing but the runbook and its recovery page."""
 
 import io
 import re
@@ -6,7 +6,10 @@ import shlex
 import sys
 from pathlib import Path
 
-RUNBOOK = (Path(__file__).parents[2] / "docs/runbook.md").read_text(encoding="utf-8")
+RUNBOOK = "\n".join(
+    (Path(__file__).parents[2] / page).read_text(encoding="utf-8")
+    for page in ("docs/runbook.md", "docs/recovery.md")
+)
 
 
 class OnCall:

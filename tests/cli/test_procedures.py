@@ -1,4 +1,4 @@
-"""The runbook's procedures, played with its commands. Each message must take effect once."""
+"""The recovery page's procedures, played with its commands. Each message must take effect once."""
 
 import shutil
 import subprocess
@@ -144,7 +144,7 @@ RESTORE = "Restore a backup"
 
 
 class Backup:
-    """Runs the runbook's MongoDB tools. Where they are missing, it copies from a snapshot read."""
+    """Runs the page's MongoDB tools. Where they are missing, it copies from a snapshot read."""
 
     def __init__(self, bank):
         self._bank = bank
@@ -250,7 +250,7 @@ def test_restore_of_a_backup_that_was_taken_under_traffic(bank, shop):
         on_call.run(RESTORE, "status")
         bank.assert_booked_once(range(total))
 
-    # The runbook's table of what goes out again.
+    # What the page says goes out again.
     assert bank.mails()[bouncing][0] in pending
     for sent in bank.mails(), bank.published():
         assert sent.keys() == set(range(total))
@@ -266,7 +266,7 @@ def test_restore_of_a_backup_that_was_taken_under_traffic(bank, shop):
 # Fail over and back
 
 FAIL_OVER, FAIL_BACK = "Fail over to a mirror", "Fail back"
-# With these, the offsets and the time are those of the runbook's example.
+# With these, the offsets and the time are those of the page's example.
 LAST_PROCESSED, LAST_PROCESSED_AT = 29, datetime(2025, 1, 31, 14, 2, 11, 250_000, UTC)
 MIRRORED = range(18, 38)
 

@@ -18,7 +18,7 @@ __all__ = ["cli"]
 pytestmark = [pytest.mark.server, pytest.mark.xdist_group("logins")]
 
 ROOT = Path(__file__).parents[2]
-MANUAL = ROOT / "docs/servers.md"
+MANUAL = ROOT / "docs/operations.md"
 ACTIONS = {each.name: list(each.actions) for each in own_collections.ALL}
 
 
