@@ -51,6 +51,8 @@ def _clock_for(given: Clock) -> Clock:
 class Budget:
     """One message's time. In a `with` block, all MongoDB operations and handlers share it.
 
+    Prefer it to `asyncio.timeout`, whose cancellation PyMongo can miss on Python 3.11.
+
     Args:
         seconds: the time from now.
         executions: informational; see `PollBudget.executions`.

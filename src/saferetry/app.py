@@ -140,6 +140,9 @@ class App:
         Without `key`, the function takes a Kafka message or the batch of one poll. Of a batch it
         gets only the messages that have not taken effect, and is not called if there are none.
         Its result is then not stored, and `on_failure` gets each failing message by itself.
+        A batch is not split if another argument may hold data of its messages: a partial redelivery
+        then raises `KeyReusedError`, and a failure bypasses `on_failure`. A compared number is
+        taken for a constant, so compute totals inside the function.
 
         Args:
             *function: must be empty; it catches a decorator without parentheses.
@@ -223,13 +226,15 @@ class App:
             buffer_writes: hold a batch's single-document writes back, and send them in bulk. The
                 handler continues before a write's error is known, so it must have no effects
                 outside MongoDB and the outbox. After an error the batch runs again unbuffered.
+                A write is sent at once in a nested handler or transaction, under `pymongo.timeout`,
+                or with options other than `upsert`, `collation`, `array_filters` and `session`.
             retry_on: the handler's own exceptions after which the partition pauses and retries,
                 with exponential backoff.
             max_attempts: how often one message may raise such an exception before it goes to
                 `dead_letters` or `on_failure`; by default without limit. Infrastructure errors do
                 not count. A restart, or a move to another consumer, begins the count anew.
             dead_letters: the topic for failed messages. Without it or `on_failure`, a failure ends
-                `run`.
+                `run`. See "Dead-letter headers" in the manual.
             on_failure: called with a `Failure`; its writes replace those of the failed message.
             max_consecutive_failures: how many consecutive failures end `run`; None for no limit.
             transaction: False for at-least-once processing, for handlers that need what a
@@ -326,6 +331,10 @@ class App:
         """Send a Kafka message if the running handler commits. It does no I/O and is not awaited.
 
         The message is stored in the handler's transaction, and `run` relays it.
+
+        In JSON, a Pydantic model is written by its serializer, with aliases, and must read back
+        equal. Elsewhere, dates, times, `Decimal` and `UUID` become strings, an enum its value and
+        an `ObjectId` `{"$oid": "..."}`, while NaN, bytes and unknown classes are refused.
 
         Args:
             topic: the topic's name.

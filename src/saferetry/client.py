@@ -202,6 +202,10 @@ class MongoClient(_RetryingClientMixin, pymongo.MongoClient[_DocumentType]):  # 
     It takes PyMongo's arguments and behaves the same, except after a lost connection, a timeout or
     a failover. It is thread-safe.
 
+    As on PyMongo's own retry, a resend can change the reply: a bulk write's `matched_count` can be
+    too high, and `find_one_and_update` and its relatives may ignore the projection. Resending a
+    bulk write can need the `update` privilege, and on a sharded cluster `remove`.
+
     Args:
         saferetry: the settings; by default they are read from the environment.
 

@@ -1,6 +1,6 @@
 """Ready-made metrics for Prometheus and OpenTelemetry, and spans for Kafka messages.
 
-Both get the same metrics, which docs/reference.md#metrics lists.
+Both get the same metrics; see "Metrics" in the manual.
 Alert on the kinds "gave_up", "failed", "paused", "blocked", "parked", "unready" and "stopped".
 """
 

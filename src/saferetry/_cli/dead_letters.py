@@ -115,7 +115,8 @@ def list_letters(
     """List each failed message's origin, time, state, key and reason.
 
     The JSON fields are `origin`, `timestamp`, `error`, `state`, `key` and `reason`. Here and in the
-    other commands, `--origin`, `--key` and `--error` can be given several times.
+    other commands, `--origin`, `--key` and `--error` can be given several times. A lost message
+    has only its origin, so the other filters never select it.
     """
     selection = _select(origins or [], keys, errors, since, until)
     queue, _ = _open(reference, uri, kafka, source, owner)
