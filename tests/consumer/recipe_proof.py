@@ -1,4 +1,4 @@
-"""Takes a program of the page "Protect an existing consumer" through one fault after another.
+"""Takes a program of the page "Keep your loop" through one fault after another.
 
 Each consumer reaches MongoDB through a proxy of its own, which holds a chosen command or its reply
 until the fault is in place. Every step waits for what it observes, so load only slows a run down.

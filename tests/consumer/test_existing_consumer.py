@@ -1,4 +1,4 @@
-"""The programs of the page "Protect an existing consumer", under faults."""
+"""The programs of the page "Keep your loop", under faults."""
 
 from __future__ import annotations
 

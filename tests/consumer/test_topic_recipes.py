@@ -61,8 +61,9 @@ def app(shop, mongod, carrier):
 
 
 def run_documented(cli, app, shop, action, answer=""):
-    options = re.search(rf"^saferetry dead-letters {action} \S+ (.*)", FAILURES_PAGE, re.MULTILINE)
-    words = shlex.split(renamed(options[1], shop))
+    command = rf"^saferetry dead-letters {action} retry_topic:app (.*)"
+    (options,) = re.findall(command, FAILURES_PAGE, re.MULTILINE)
+    words = shlex.split(renamed(options, shop))
     return text_of(cli(app, f"dead-letters {action}", *words, answer=answer))
 
 
