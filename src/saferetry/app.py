@@ -218,6 +218,7 @@ class App:
                 the value's type, or with a model as which the decoded data is validated.
                 A function with two required parameters also gets a `SerializationContext`, and an
                 async handler's may be async. It runs outside the transaction, for each attempt.
+                A model gets Protobuf's enums as numbers, and needs defaults for optional fields.
             max_batch_size: how many messages may share a transaction; by default 1, or 500 with
                 `batch` or `buffer_writes`. More is faster, but effects outside MongoDB may then be
                 repeated for messages that did not fail. The messages read from one snapshot, and a
