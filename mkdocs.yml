@@ -3,11 +3,13 @@ site_description: A PyMongo client with safe retries, idempotent handlers and a 
 strict: true
 site_dir: .out/site
 extra_css: [site.css]
-exclude_docs: "*.py"
+exclude_docs: |
+  *.py
+  __pycache__/
 theme:
   name: material
   font: false  # the site must work without a network
-  features: [content.code.copy, navigation.footer, navigation.sections, toc.follow]
+  features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs, toc.follow]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
@@ -18,55 +20,46 @@ theme:
       primary: teal
       toggle: {icon: material/weather-sunny, name: Light}
 nav:
-  - index.md
-  - The client:
-      - client.md
-      - replica-set.md
-      - retryable-writes.md
-      - deadlines.md
-  - Handlers:
-      - A service or task queue: existing-service.md
-      - idempotent-handlers.md
-      - transactions.md
-      - Your own sessions: sessions.md
-      - contention.md
-      - types.md
-      - frameworks.md
-      - testing.md
-  - Kafka:
-      - Keep your loop: existing-consumer.md
-      - Tutorial: tutorial.md
-      - Consumers and batching: kafka.md
-      - partitions.md
-      - typed-messages.md
-      - schema-registry.md
-      - dead-letters.md
-      - Outbox: outbox.md
-      - outbox-relay.md
-  - Operate:
-      - operations.md
-      - worker.md
-      - tracing.md
-      - kafka-deployment.md
-      - credentials.md
-      - servers.md
-      - runbook.md
-      - repair.md
-      - sharding.md
-      - upgrading.md
-  - Reference:
-      - guarantees.md
-      - glossary.md
-      - performance.md
-      - Settings, errors and formats: reference.md
-      - command-line.md
-      - api.md
-      - Changelog: changes.md
+  - Manual:
+      - Home: index.md
+      - The client:
+          - client.md
+          - bulk-writes.md
+          - deadlines.md
+          - replica-set.md
+      - Handlers:
+          - idempotent-handlers.md
+          - transactions.md
+          - types.md
+          - frameworks.md
+          - testing.md
+      - Kafka:
+          - existing-consumer.md
+          - Tutorial: tutorial.md
+          - kafka.md
+          - dead-letters.md
+          - outbox.md
+      - Operate:
+          - operations.md
+          - worker.md
+          - runbook.md
+          - recovery.md
+          - upgrading.md
+      - Reference:
+          - guarantees.md
+          - performance.md
+          - reference.md
+          - api.md
+          - command-line.md
+          - Changelog: changes.md
   - For contributors:
-      - architecture.md
-      - design.md
-      - mechanisms.md
-      - how-it-is-tested.md
+      - contributing/architecture.md
+      - contributing/design.md
+      - contributing/stored-formats.md
+      - contributing/relay.md
+      - contributing/how-it-is-tested.md
+      - contributing/benchmarks.md
+hooks: [docs/command_help.py]
 plugins:
   - search
   - mkdocstrings:
@@ -93,4 +86,5 @@ markdown_extensions:
   - tables
   - toc: {permalink: true}
 validation:
+  nav: {omitted_files: warn}
   links: {anchors: warn, absolute_links: warn, unrecognized_links: warn}

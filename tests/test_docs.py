@@ -27,7 +27,7 @@ from tests.support import Mongod, eventually
 from tests.support.broker import Broker
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md")])
+PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 # The tutorial needs two terminals, and has its own test.
 PAGES_WITH_EXAMPLES = [
     page for page in PAGES if "```python" in page.read_text() and page.name != "tutorial.md"
@@ -40,6 +40,8 @@ COMMAND = re.compile(r"^\$ (.+)\n((?:[^$\n].*\n)*)", re.MULTILINE)
 WORKER = re.compile(r"saferetry run (\w+):.*\n")
 QUERY = re.compile(r"^db\.(\w+)\.(\w+)\((.*)\)$", re.MULTILINE)
 MONGOSH = {"find": "find_one", "deleteOne": "delete_one"}
+CITED_PATH = re.compile(r"(?<![\w/])(?:\.\./)*(docs/[\w/-]+\.md)(?:#([\w-]+))?")
+CITED_TITLE = re.compile(r'"([^"\n]+)" in the manual|manual\'s (?:page|section) "([^"\n]+)"')
 
 
 class ExampleRunner:
@@ -159,6 +161,45 @@ def test_relative_links_point_to_existing_files(page: Path) -> None:
     assert [link for link in links if not (page.parent / link).exists()] == []
 
 
+def headings_of(page: Path) -> list[str]:
+    prose = BLOCK.sub("", page.read_text(encoding="utf-8"))
+    return re.findall(r"^#+ (.+)$", prose, re.MULTILINE)
+
+
+def anchors_of(page: Path) -> list[str]:
+    return [re.sub(r"[^\w -]", "", each).lower().replace(" ", "-") for each in headings_of(page)]
+
+
+def citations(pattern: re.Pattern[str]) -> set[tuple[str, str]]:
+    """Return the matches in the source and the examples, but not in an example's own `.venv`."""
+    return {
+        citation
+        for folder in ("src", "examples")
+        for file in (ROOT / folder).rglob("*")
+        if file.suffix in (".md", ".py", ".toml", ".yaml", ".yml")
+        and ".venv" not in file.relative_to(ROOT).parts
+        for citation in pattern.findall(file.read_text(encoding="utf-8"))
+    }
+
+
+def test_pages_and_anchors_that_the_code_cites_exist() -> None:
+    existing = {
+        (page.relative_to(ROOT).as_posix(), anchor)
+        for page in PAGES
+        for anchor in ("", *anchors_of(page))
+    }
+    cited = citations(CITED_PATH)
+    assert cited
+    assert cited - existing == set()
+
+
+def test_titles_that_the_code_cites_exist() -> None:
+    existing = {title for page in (ROOT / "docs").glob("*.md") for title in headings_of(page)}
+    cited = {before or after for before, after in citations(CITED_TITLE)}
+    assert cited
+    assert cited - existing == set()
+
+
 def test_the_tables_of_the_reference_agree_with_the_code() -> None:
     names = re.findall(r"(\w+)=", repr(Settings()))  # one field keeps a former name for pickles
     assert len(names) == len(fields(Settings))
@@ -166,8 +207,7 @@ def test_the_tables_of_the_reference_agree_with_the_code() -> None:
         f"SAFERETRY_{name.upper()}": str(getattr(Settings(), name)).lower() for name in names
     }
     assert (
-        dict(re.findall(r"^\| `(SAFERETRY_\w+)` \| \w* ?\| (\w+) \|", REFERENCE, re.MULTILINE))
-        == settings
+        dict(re.findall(r"^\| `(SAFERETRY_\w+)` \| (\w+) \|", REFERENCE, re.MULTILINE)) == settings
     )
     assert re.findall(r"^\| `(\w+)` \| [A-Z]+ \|", REFERENCE, re.MULTILINE) == list(
         get_args(events.Kind)
@@ -193,7 +233,7 @@ def test_the_docs_and_the_matrix_name_the_pinned_servers():
     assert f"VERSIONS ?= {' '.join(RELEASES)}\n" in (ROOT / "Makefile").read_text()
     for page, (*older, newest) in (
         ("README.md", RELEASES),
-        ("docs/how-it-is-tested.md", RELEASES.values()),
+        ("docs/contributing/how-it-is-tested.md", RELEASES.values()),
     ):
         assert f"{', '.join(older)} and {newest}" in (ROOT / page).read_text(encoding="utf-8")
 
