@@ -26,7 +26,7 @@ CONTEXT = SerializationContext("orders", MessageField.VALUE)
 
 def save_examples(folder: Path, names: dict[str, str]) -> None:
     """Save the page's modules, with other names for the app and the topics of a shared broker."""
-    for _, title, text in BLOCK.findall((ROOT / "docs/schema-registry.md").read_text("utf-8")):
+    for _, title, text in BLOCK.findall((ROOT / "docs/types.md").read_text("utf-8")):
         if title:
             code = text
             for printed, name in names.items():
