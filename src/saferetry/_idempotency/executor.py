@@ -278,7 +278,7 @@ class Executor:
             )
         if classify(exc).may_pass:
             exc.__notes__ = []  # a note on a single operation would mislead about the whole call
-        if code_of(exc) == Code.WRITE_CONFLICT and self._budget.changed_replays:
+        if code_of(exc) == Code.WRITE_CONFLICT and self._budget.history.changed_replays:
             exc.add_note(
                 "saferetry: others kept changing what the handler had read before it could write. "
                 "Read only the fields that it needs, with a projection, or write first: "

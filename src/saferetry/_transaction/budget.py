@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import math
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
 
 from saferetry._base import clock
 from saferetry._base.deadline import active_deadline
@@ -39,6 +40,28 @@ def contention_limit(seconds: float) -> float:
     return min(_MAX_EXTENSION * seconds, max(seconds, _MAX_CONTENTION))
 
 
+@dataclass(slots=True)
+class CallHistory:
+    """What the attempts of one call have shown.
+
+    Attributes:
+        timeouts: how many statements have timed out.
+        longest_transaction: the longest time for which an attempt has kept a transaction open.
+        changed_replays: how many replays have got other replies than the handler had.
+        indexed_by: for each collection, the first attempt that lost its work to an index operation.
+        blocked_before: the seconds for which the same work was blocked under earlier budgets.
+        made_way_after: the most seconds that a write outside the transaction had run when the
+            transaction made way for it.
+    """
+
+    timeouts: int = 0
+    longest_transaction: float = 0.0
+    changed_replays: int = 0
+    indexed_by: dict[str, object] = field(default_factory=dict)
+    blocked_before: float = 0.0
+    made_way_after: float = 0.0
+
+
 class RetryBudget:
     """A period that progress extends, up to a limit. Thread-safe.
 
@@ -52,11 +75,7 @@ class RetryBudget:
         log: reports the retries that the budget is spent on.
         contention: the call's place in the queues for contended documents.
         is_cancelled: whether `cancel` was called.
-        timeouts: how many statements have timed out.
-        longest_transaction: the longest time for which an attempt has kept a transaction open.
-        changed_replays: how many replays have got other replies than the handler had.
-        indexed_by: for each collection, the first attempt that lost its work to an index operation.
-        blocked_before: the seconds for which the same work was blocked under earlier budgets.
+        history: what the call's attempts have shown so far.
         check_interval: the seconds after which a call in a queue must ask for `remaining` again.
     """
 
@@ -67,11 +86,7 @@ class RetryBudget:
         self.log = RetryLog()
         self.contention = Contention()
         self.is_cancelled = False
-        self.timeouts = 0
-        self.changed_replays = 0
-        self.indexed_by: dict[str, object] = {}
-        self.longest_transaction = 0.0
-        self.blocked_before = 0.0
+        self.history = CallHistory()
         remaining = remaining_timeout()
         self._timeout_ends = math.inf if remaining is None else clock.monotonic() + remaining
         self._deadline = active_deadline()  # which a bulk write may still extend

@@ -85,6 +85,7 @@ class StatementSender(CommandObserver):
         self._log = log
         self._lifecycle = lifecycle
         self._budget = budget
+        self._history = budget.history
         budget.log.label = label
         self._limit = TimeLimit(configured_socket_timeout(session.client.options))
         self._is_restarted = False  # whether the pending replay already has its new transaction
@@ -124,7 +125,7 @@ class StatementSender(CommandObserver):
             try:
                 steps = self._send_and_confirm(operation)
                 result = (
-                    yield from self._with_longer_wait(steps) if self._budget.timeouts else steps
+                    yield from self._with_longer_wait(steps) if self._history.timeouts else steps
                 )
             except CODEC_ERRORS as exc:
                 if self._log.was_sent(operation, exc):
@@ -159,7 +160,7 @@ class StatementSender(CommandObserver):
 
     def _with_longer_wait(self, steps: Steps[Any]) -> Steps[Any]:
         """Run steps with a longer socket wait, and so with a higher `maxTimeMS`."""
-        self._limit.lengthen_for_statement(self._budget.remaining, timeouts=self._budget.timeouts)
+        self._limit.lengthen_for_statement(self._budget.remaining, timeouts=self._history.timeouts)
         try:
             return (yield from self._limit.wait_longer(steps))
         finally:
@@ -221,7 +222,7 @@ class StatementSender(CommandObserver):
     def prepare_commit(self) -> Steps[None]:
         """Replay if necessary, and raise `AttemptAborted` if what the handler saw may be gone."""
         steps = self._expecting_commands(self._replay_if_needed())
-        yield from self._with_longer_wait(steps) if self._budget.timeouts else steps
+        yield from self._with_longer_wait(steps) if self._history.timeouts else steps
         if self._rejections.may_be_rolled_back:
             self._rerun_handler()
 
@@ -242,7 +243,7 @@ class StatementSender(CommandObserver):
             if was_open and (yield from self._cleanup.abort_if_intact()):
                 return
         # Replies that never recur, such as the server's time, may cause only one rerun.
-        if was_open or not self._budget.changed_replays:
+        if was_open or not self._history.changed_replays:
             yield from self._expecting_commands(self._replay_if_needed())
 
     def back_off(self, exc: BaseException, attempt: int, started: float) -> Steps[None]:
@@ -316,7 +317,7 @@ class StatementSender(CommandObserver):
 
     def reap_if_blocked(self, started: float) -> Steps[None]:
         """Run the reaper if a command that was first sent at this monotonic time is overdue."""
-        blocked_seconds = clock.monotonic() - started + self._budget.blocked_before
+        blocked_seconds = clock.monotonic() - started + self._history.blocked_before
         if blocked_seconds > min(_REAP_AFTER, time_left()):  # also within a short deadline
             yield from reaper.reap_abandoned(self._session.client, blocked_seconds, self._tag)
 
@@ -371,8 +372,8 @@ class StatementSender(CommandObserver):
 
     def on_command(self, command: Command, connection: Connection, *, is_retryable: bool) -> None:  # noqa: ARG002
         """Tag a command with the call's label, log it, and inject `maxTimeMS`."""
-        budget = self._budget
-        budget.longest_transaction = max(budget.longest_transaction, self._cleanup.seconds_open)
+        history = self._history
+        history.longest_transaction = max(history.longest_transaction, self._cleanup.seconds_open)
         name = next(iter(command))
         if name not in TRANSACTION_ENDS:
             self._refuse_if_unexpected(name)
@@ -395,7 +396,7 @@ class StatementSender(CommandObserver):
             self._rejections.on_transaction_start(connection)
             self._written = WrittenDocuments()
             # A handler that was reaped for being slow gets enough time in its next transaction.
-            self._tag.allowance = int(2 * budget.longest_transaction)
+            self._tag.allowance = int(2 * self._history.longest_transaction)
             command["readConcern"]["afterClusterTime"] = self._tag.encode()
         command.setdefault("comment", self._comment)
         self._limit.begin(command)
@@ -427,7 +428,7 @@ class StatementSender(CommandObserver):
                 break
             self._log.needs_replay = False
             if not (yield from self._log.replay()):
-                self._budget.changed_replays += self._log.can_replay
+                self._history.changed_replays += self._log.can_replay
                 self._rerun_handler()
                 self._log.clear()
         raise TransactionUsageError(HANDLER_HAS_ENDED)
@@ -457,7 +458,7 @@ class StatementSender(CommandObserver):
         code = code_of(exc)
         hit_max_time = code == Code.MAX_TIME_MS_EXPIRED
         if isinstance(exc, NetworkTimeout) or (hit_max_time and not self._limit.is_applications):
-            self._budget.timeouts += 1
+            self._history.timeouts += 1
         hit_users_timeout = (hit_max_time and self._limit.is_applications) or (
             isinstance(exc, PyMongoError) and exc.timeout and is_under_applications_timeout()
         )

@@ -10,7 +10,6 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from bson.codec_options import DEFAULT_CODEC_OPTIONS
 from pymongo.errors import PyMongoError
@@ -62,9 +61,6 @@ _CLOSED_TO_STATEMENTS = frozenset({State.COMMITTING, State.COMMITTED, State.ABOR
 # a write that was acknowledged just before the call, and so is never the default.
 _READ_LEVELS = {"majority": "majority", "linearizable": "majority", "snapshot": "snapshot"}
 
-# For each call, the most seconds that a write outside its transaction had run when it made way.
-_made_way_after = WeakKeyDictionary[RetryBudget, float]()
-
 _log = logging.getLogger("saferetry")
 
 
@@ -95,7 +91,7 @@ class ServerTransaction(Transaction, StatementExecutor):
         self._label = label
         self._stray_tasks = StrayTasks(label)
         # A write that is merely slow must get through in a rerun, although it looks blocked.
-        self._outside_allowance = 2 * _made_way_after.get(budget, 0.0)
+        self._outside_allowance = 2 * budget.history.made_way_after
         self._deferred: set[Operation] = set()  # waiting for an inner transaction to end
         self._process_id = os.getpid()
         self._enclosing = current_transaction.get()  # of a handler on another cluster
@@ -213,8 +209,8 @@ class ServerTransaction(Transaction, StatementExecutor):
                 if (seconds is None or seconds >= self._outside_allowance) and self._may_block(
                     write
                 ):
-                    longest = max(seconds or 0.0, _made_way_after.get(self.budget, 0.0))
-                    _made_way_after[self.budget] = longest
+                    history = self.budget.history
+                    history.made_way_after = max(seconds or 0.0, history.made_way_after)
                     self._release_for(write, write.client if may_block_loop else self._client)
 
     def _may_block(self, write: Operation) -> bool:
@@ -387,7 +383,8 @@ class ServerTransaction(Transaction, StatementExecutor):
         except PyMongoError as exc:
             fault = classify(exc)
             if fault.may_pass:
-                self.budget.indexed_by.pop(operation.target, None)  # the rerun must send it again
+                # The rerun must send it again.
+                self.budget.history.indexed_by.pop(operation.target, None)
                 self.lifecycle.doom(exc, retry=True)
             elif fault is Fault.PERMANENT:
                 self._sender.doom_for_infrastructure(exc)
@@ -397,7 +394,7 @@ class ServerTransaction(Transaction, StatementExecutor):
         """Let an index operation cause one rerun, after which an ODM no longer sends it."""
         if self._log.can_replay:
             return
-        first = self.budget.indexed_by.setdefault(operation.target, self.lifecycle)
+        first = self.budget.history.indexed_by.setdefault(operation.target, self.lifecycle)
         if first is not self.lifecycle:
             raise self.refuse(
                 "an index operation after statements that are too large or too many to replay",

@@ -67,10 +67,11 @@ class YieldingBudget(RetryBudget):
 
     def carry_on_from(self, earlier: RetryBudget) -> None:
         """Keep what an interrupted budget has learnt, without which slow work might never end."""
-        self.timeouts = min(earlier.timeouts, _MAX_TIMEOUTS)
-        self.longest_transaction = earlier.longest_transaction
-        self.indexed_by = earlier.indexed_by
-        self.blocked_before = earlier.blocked_before + (PATIENCE if earlier.is_cancelled else 0.0)
+        history, past = self.history, earlier.history
+        history.timeouts = min(past.timeouts, _MAX_TIMEOUTS)
+        history.longest_transaction = past.longest_transaction
+        history.indexed_by = past.indexed_by
+        history.blocked_before = past.blocked_before + (PATIENCE if earlier.is_cancelled else 0.0)
 
     def on_backoff(self) -> None:
         """Start to count, unless the statement has failed before."""
