@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import inspect
 import io
+import logging
 import math
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -16,8 +17,8 @@ from saferetry._base.signatures import signature_of
 from saferetry._base.validation import require
 from saferetry._driver.backend import is_async
 from saferetry._driver.types import AnyClient
-from saferetry._idempotency.change_events import warn_if_own_event
 from saferetry._idempotency.model import Failure
+from saferetry._idempotency.store import COLLECTION
 from saferetry._identity.batch import BatchIdentity, uncompared_data
 from saferetry._identity.call import CallIdentity, Resend
 from saferetry._identity.faststream import require_safe_nack
@@ -43,6 +44,10 @@ _RETRY_LIBRARIES = ("backoff", "stamina", "tenacity")
 # wrapt's classes are generic only for type checkers, and only in some versions.
 _FunctionWrapper: Any = wrapt.FunctionWrapper
 _BoundFunctionWrapper: Any = wrapt.BoundFunctionWrapper
+
+_log = logging.getLogger("saferetry")
+
+_fed_with_records: set[str] = set()  # the handlers that have had their warning
 
 
 class Handler:
@@ -171,7 +176,7 @@ class Handler:
             raise TypeError(f"{self.origin}: {exc}") from None
         for name, value in bound.arguments.items():
             require_safe_nack(value, self.origin)
-            warn_if_own_event(value, self.origin)
+            _warn_if_own_event(value, self.origin)
             if _is_used_up_by_reading(value):
                 raise ConfigurationError(
                     f"{self.origin}: {name} is a {type(value).__name__}, which can be read only "
@@ -314,6 +319,27 @@ def _delivery_of(arguments: Mapping[str, Any], fingerprint: Fingerprint) -> str:
     ]
     compared = (fingerprint.normal or fingerprint).digest
     return hashlib.sha256(compared + ",".join(places).encode()).hexdigest()[:32]
+
+
+def _warn_if_own_event(argument: object, origin: str) -> None:
+    """Warn, once for each handler, if an argument is the change event of a record.
+
+    Each call stores a record, whose event causes the next call. A resume token contains the
+    record's `_id`, which contains the key, so a key made from the token grows in each round.
+    """
+    if not (isinstance(argument, dict) and "operationType" in argument):
+        return
+    namespace = argument.get("ns")
+    is_of_record = isinstance(namespace, dict) and namespace.get("coll") == COLLECTION
+    if is_of_record and origin not in _fed_with_records:
+        _fed_with_records.add(origin)
+        _log.warning(
+            "%s was called with a change event of %s, to which each call adds a document: the "
+            "stream may feed on its own results without end. Watch one collection, or select "
+            'yours with {"$match": {"ns.coll": {"$in": [...]}}}',
+            origin,
+            COLLECTION,
+        )
 
 
 def _is_used_up_by_reading(value: object) -> bool:
