@@ -1,16 +1,23 @@
 """Runs user code in a context in which its operations join a transaction.
 
-The variables here say what the running code is nested in. Child tasks inherit them.
+The variables here say what the running code is nested in. Child tasks inherit them, and so
+stay in the transaction even if they outlive the handler.
 """
 
 from __future__ import annotations
 
+import asyncio
+import logging
+import threading
 from collections.abc import Callable
 from contextvars import ContextVar, copy_context
 from typing import TYPE_CHECKING, Any
+from weakref import WeakSet
 
+from saferetry._base.steps import current_task
 from saferetry._driver.backend import is_async
 from saferetry._driver.binding import current_transaction
+from saferetry._retry.retry_log import CallLabel
 
 if TYPE_CHECKING:
     from saferetry._transaction.base import Transaction
@@ -26,6 +33,11 @@ started_here: ContextVar[frozenset[object]] = ContextVar("saferetry_inner", defa
 
 # Where attempts list their transactions, so that the shutdown of `App.run` can abort them.
 open_transactions: ContextVar[set[Transaction] | None] = ContextVar("saferetry_open", default=None)
+
+_log = logging.getLogger("saferetry")
+
+# One warning is enough for each app, handler and task function.
+_reported: set[tuple[str, str, str]] = set()
 
 
 def call_in_transaction(transaction: Transaction, digest: str, function: Callable[[], Any]) -> Any:
@@ -66,3 +78,58 @@ async def _call_async(
     finally:
         active_scopes.reset(scopes_token)
         current_transaction.reset(transaction_token)
+
+
+class StrayTasks:
+    """The tasks, other than the handler's own, that use one transaction.
+
+    One that outlives the rollback gets a warning, as it may be a worker that others use too. What
+    it wrote for them is rolled back, its later writes are refused, and it may report neither.
+    """
+
+    def __init__(self, label: CallLabel) -> None:
+        self._label = label
+        self._own_task: asyncio.Task[Any] | None = None
+        self._own_thread: int | None = None
+        self._writers = WeakSet[asyncio.Task[Any]]()
+
+    def on_start(self) -> None:
+        """Note who runs the handler. A consumer creates the transaction in another thread."""
+        self._own_task = current_task()
+        self._own_thread = threading.get_ident()
+
+    def on_write(self) -> None:
+        """Note that the running task writes."""
+        if (task := current_task()) is not None and task is not self._own_task:
+            self._writers.add(task)
+
+    def on_rollback(self) -> None:
+        """Warn about each task that has written and is still running."""
+        for task in list(self._writers):
+            if not (task.done() or task.cancelling()):
+                self._warn_about(task)
+
+    def on_refusal(self) -> None:
+        """Warn about the running task or thread, whose operation has come too late."""
+        task = current_task()
+        if task is not None and task is not self._own_task:
+            self._warn_about(task)
+        elif task is None and threading.get_ident() != self._own_thread:
+            self._warn("", f"the thread {threading.current_thread().name}")
+
+    def _warn_about(self, task: asyncio.Task[Any]) -> None:
+        function = getattr(task.get_coro(), "__qualname__", "")
+        self._warn(function, f"the task {task.get_name()} ({function})")
+
+    def _warn(self, function: str, who: str) -> None:
+        label = self._label
+        if (key := (label.app, label.handler, function)) not in _reported:
+            _reported.add(key)
+            _log.warning(
+                "%s was started in the handler %s and has outlived its rollback: what it wrote in "
+                "that transaction is undone, and its further writes are refused. If it is a shared "
+                "worker, start it in `with saferetry.outside_transaction():`. Otherwise let the "
+                "handler wait for it",
+                who,
+                label.handler,
+            )
