@@ -9,19 +9,21 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Any
 
 import pymongo
 from pymongo.errors import PyMongoError
 from rich.console import Console
 
+from saferetry._demo.frames import HELLO_COMMANDS
 from saferetry._demo.mongod import Mongod
-from saferetry._demo.operations import wait_until_idle
 from saferetry._demo.proxy import Proxy
 from saferetry._demo.scenarios import EXTRA_SCENARIOS, SCENARIOS, Library, Scenario, Shop
 from saferetry.errors import RetryRefusedError, SafeRetryError
 
 _LIBRARIES: tuple[Library, ...] = ("PyMongo", "saferetry")
 _TIMES = {0: "never", 1: "once", 2: "twice"}
+_IDLE_TIMEOUT = 30.0  # seconds
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +115,7 @@ def _run_scenario(scenario: Scenario, library: Library, mongod: Mongod) -> Resul
             except (PyMongoError, SafeRetryError) as exc:
                 error = exc
             proxy.recover()
-        wait_until_idle(observer, name)
+        _wait_until_idle(observer, name)
         count = scenario.count(observer[name])
 
     retry_refused = isinstance(error, RetryRefusedError)
@@ -128,6 +130,25 @@ def _run_scenario(scenario: Scenario, library: Library, mongod: Mongod) -> Resul
         text=text,
         seconds=round(time.monotonic() - started, 1),
     )
+
+
+def _wait_until_idle(observer: pymongo.MongoClient[Any], app_name: str) -> None:
+    """Wait until two polls find no operation of an application: one may be on its way."""
+    pipeline: list[dict[str, Any]] = [
+        {"$currentOp": {"allUsers": True}},
+        {"$match": {"appName": app_name, "active": True}},
+    ]
+    deadline = time.monotonic() + _IDLE_TIMEOUT
+    was_idle = False
+    while True:
+        operations = observer.admin.aggregate(pipeline)
+        running = {next(iter(each.get("command", {})), "") for each in operations} - HELLO_COMMANDS
+        if was_idle and not running:
+            return
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"after {_IDLE_TIMEOUT:g} s the server is still running {running}")
+        was_idle = not running
+        time.sleep(0.05)
 
 
 def _count_failures(results: _Results) -> dict[Library, int]:
