@@ -49,7 +49,7 @@ class Backoff:
         return self.strategy(state)
 
     def stretched_by(self, seconds: float) -> Backoff:
-        """Return the schedule for attempts that each lose this long, so that they take turns."""
+        """Return the schedule for attempts that each lose this long, so that they spread out."""
         return Backoff(
             multiplier=self.multiplier + seconds,
             max=max(self.max, seconds),
@@ -69,7 +69,7 @@ OVERLOAD = Backoff(multiplier=0.1, max=1.0)  # a replay after the server has she
 PACED_CALL = Backoff(multiplier=0.1, max=0.1)  # for each call that is being rejected too
 RELEASE = Backoff(multiplier=0.001, max=0.1)  # an abort that has not arrived
 LATE_RELEASE = Backoff(multiplier=2.0, max=30.0, jitter=0.5)  # of what that has left open
-NESTED_TURN = Backoff(multiplier=0.001, max=0.05)  # behind another task of the same handler
+NESTED_CALL = Backoff(multiplier=0.001, max=0.05)  # behind another task of the same handler
 
 # The consumer.
 PARTITION = Backoff(multiplier=1.0, max=30.0, fixed=0.5)  # its next message cannot be processed

@@ -276,7 +276,7 @@ def _patched_async(method: _Method) -> _Method:
 
 
 async def _let_other_tasks_run(holder: WriteHolder) -> None:
-    """Suspend as a write does, so that concurrent tasks take their turns in the same order."""
+    """Suspend as a write does, so that concurrent tasks resume in the same order."""
     try:
         await asyncio.sleep(0)
     except BaseException:

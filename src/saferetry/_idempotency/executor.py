@@ -265,7 +265,7 @@ class Executor:
         self._retry_log.warn_if_overdue(error, self._attempts, started)
 
     def _backoff(self, failed_lookups: int = 0) -> Sleep:
-        """Return a wait that scales with the lost attempt, so that slow handlers take turns."""
+        """Return a wait that scales with the lost attempt, so that slow handlers spread out."""
         lost = min(self._last_attempt_seconds, self._budget.remaining)
         attempt = max(1, self._attempts) + failed_lookups
         return bounded_sleep(backoff.TRANSACTION.stretched_by(lost).after(attempt))

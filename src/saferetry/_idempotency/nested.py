@@ -73,7 +73,7 @@ def _run_in_savepoint(
     if digest in active_scopes.get():  # `super()` or recursion with the same key
         return (yield invocation.call)
     register = partial(transaction.nested_calls.add, digest)
-    yield from transaction.take_turn(register, invocation.identity.handler)
+    yield from transaction.enter_alone(register, invocation.identity.handler)
     try:
         with transaction.savepoint(digest) as savepoint:
             return (yield from _look_up_or_call(invocation, transaction, store, savepoint))

@@ -298,7 +298,7 @@ class RetryLoop(CommandObserver):
 
         A write that the server has stopped gets all the remaining time, but returns once when an
         idle transaction may be reaped. The wait only doubles after silence, which may mean a lost
-        reply, and as long as the reaper has not had its turn.
+        reply, and as long as the reaper has not had its chance.
         """
         blocked_seconds = clock.monotonic() - self._started
         has_reaped = yield from reap_abandoned(self._operation.client, blocked_seconds)

@@ -59,7 +59,7 @@ class Transaction(AmbientTransaction, ABC):
         self.joined_sessions: set[AnySession] = set()
         self.rolled_back: set[object] = set()
         self.staged = StagedDocuments()
-        self._turn_lock = threading.RLock()
+        self._scope_lock = threading.RLock()
         attach_transaction(session, self)
 
     @abstractmethod
@@ -180,7 +180,7 @@ class Transaction(AmbientTransaction, ABC):
     ) -> Steps[SavepointTransaction | None]:
         """Start a transaction within this one, or return None if this one has committed."""
         savepoint = object()
-        yield from self.take_turn(lambda: self.inner_savepoints.add(savepoint), "a transaction")
+        yield from self.enter_alone(lambda: self.inner_savepoints.add(savepoint), "a transaction")
         while self.lifecycle.state is State.COMMITTING:  # a background task that came too late
             yield Sleep(_COMMIT_POLL_INTERVAL)
         if not self.has_ended:
@@ -194,15 +194,15 @@ class Transaction(AmbientTransaction, ABC):
         is_active = self.lifecycle.state is State.ACTIVE
         return is_active and bool(self.inner_savepoints - started_here.get())
 
-    def take_turn(self, register: Callable[[], None], who: str) -> Steps[None]:
+    def enter_alone(self, register: Callable[[], None], who: str) -> Steps[None]:
         """Wait for others' nested calls and inner transactions, then register the caller's.
 
-        Taking turns isolates them, and none builds on writes that are rolled back later.
+        Running one at a time isolates them, and none builds on writes that are rolled back later.
         """
         self.refuse_if_rolled_back()
 
         def try_to_register() -> bool:
-            with self._turn_lock:
+            with self._scope_lock:
                 if self.nested_calls - active_scopes.get() or self.is_reserved():
                     return False
                 register()
@@ -220,7 +220,7 @@ class Transaction(AmbientTransaction, ABC):
                     f"{who} waits for another nested call or transaction of the same handler, "
                     "which does not end"
                 )
-            yield from sleep_or_expire(backoff.NESTED_TURN.after(attempt))
+            yield from sleep_or_expire(backoff.NESTED_CALL.after(attempt))
 
     def drop_unfinished(self, enclosing: Set[object] = frozenset(), *, failed: bool) -> None:
         """Close the inner transactions that a call has left open.

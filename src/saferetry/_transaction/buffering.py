@@ -150,7 +150,7 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
             return False
         write.statement = copy
         size = len(copy.raw)
-        with self._turn_lock:  # under which savepoints begin
+        with self._scope_lock:  # under which savepoints begin
             if not self._allowance or self.inner_savepoints or self.nested_calls:
                 return False
             if self._held_bytes + size > _MAX_BYTES:
@@ -184,13 +184,13 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
 
     def stop_holding(self) -> None:
         """Settle and hold no more, so that no effect is premature or has to be repeated."""
-        with self._turn_lock:
+        with self._scope_lock:
             self._allowance = 0
         self._settle(RoundTrip.STATEMENT)
 
     def abandon(self, reason: str) -> None:
         """Rule out the commit, so that the handler runs again without buffering."""
-        with self._turn_lock:
+        with self._scope_lock:
             self.unconfirmed += 1  # for good, even if another task is sending the write
         self.lifecycle.doom(BufferingAbandonedError(reason), retry=True)
 
@@ -228,7 +228,7 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
 
     def abort(self, *, succeeded: bool = False) -> Steps[None]:
         """Drop the held writes, and roll back."""
-        with self._turn_lock:
+        with self._scope_lock:
             self._allowance = 0
             self._held = {}
         yield from super().abort(succeeded=succeeded)
@@ -244,7 +244,7 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
                 self._deferred.discard(operation)
 
     def _flush_last(self) -> Steps[None]:
-        with self._turn_lock:
+        with self._scope_lock:
             self._allowance = 0
         yield from self._flush(RoundTrip.BULK)
 
@@ -266,12 +266,12 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
         token = active_scopes.set(self._scopes)  # the caller may be in a savepoint
         try:
             self._flusher = current_caller()
-            with self._turn_lock:
+            with self._scope_lock:
                 held, self._held, self._held_bytes = self._held, {}, 0
             count = sum(map(len, held.values()))
             for writes in held.values():
                 yield from self._send_in_order(writes, cause)
-            with self._turn_lock:
+            with self._scope_lock:
                 self.unconfirmed -= count
         except Exception as exc:  # noqa: BLE001 - the run without buffering meets it again
             self.lifecycle.doom(exc, retry=True)

@@ -30,7 +30,7 @@ class TicketLock:
         return bool(self._queue)
 
     def take_ticket(self) -> int:
-        """Join the queue. The ticket must be released, even if its turn never comes."""
+        """Join the queue. The ticket must be released, even if it never gets the lock."""
         ticket = next(self._numbers)
         self._ticket_by_holder[current_caller()] = ticket
         self._queue.append(ticket)

@@ -123,7 +123,7 @@ class ServerTransaction(Transaction, StatementExecutor):
 
     def commit(self) -> Steps[None]:
         """Commit, retrying within the budget. After an error the outcome may be unknown."""
-        with self._turn_lock:
+        with self._scope_lock:
             if self.inner_savepoints:  # a thread has started one since `join`
                 self.lifecycle.doom(None, retry=True)
             self.lifecycle.begin_commit()
@@ -256,7 +256,7 @@ class ServerTransaction(Transaction, StatementExecutor):
             yield from sleep_or_expire(backoff.RELEASE.after(attempt))
 
     def _kill(self, client: AnyClient) -> Steps[None]:
-        with self._turn_lock:  # which the commit takes too
+        with self._scope_lock:  # which the commit takes too
             if self.lifecycle.state in _CLOSED_TO_STATEMENTS:
                 return
             mark_dirty(self.session)
