@@ -14,7 +14,7 @@ import asyncio
 import threading
 import weakref
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any
 
@@ -48,7 +48,7 @@ _REFUSAL = (
 )
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class _FailedWrite:
     """A write that failed but may have taken effect."""
 
@@ -60,8 +60,8 @@ class _FailedWrite:
     thread: threading.Thread
     task: weakref.ref[asyncio.Task[Any]] | None
     expires: float  # monotonic time
-    # One entry for each later delete that may have removed its documents. Any ends the refusal.
-    deletes: list[None] = field(default_factory=list)
+    # The later deletes of its own thread that may have removed its documents. Any ends the refusal.
+    deletes: int = 0
 
     @property
     def applies_to_caller(self) -> bool:
@@ -111,7 +111,7 @@ def forget_removed(operation: Operation) -> None:
         if failed.may_insert or removal.extent == "all":
             _failures.discard(failed)
         else:
-            failed.deletes.append(None)
+            failed.deletes += 1
 
 
 def note_result(operation: Operation, result: Any) -> None:
@@ -123,7 +123,7 @@ def note_result(operation: Operation, result: Any) -> None:
         return
     for failed in _recent_failures():
         if failed.deletes and failed.is_undone_by(removal):
-            failed.deletes.pop()
+            failed.deletes -= 1
 
 
 def multi_write_of(operation: Operation, command: Document) -> MultiWrite | None:
