@@ -7,7 +7,6 @@ import socket
 import threading
 from collections.abc import Callable
 from dataclasses import dataclass
-from types import TracebackType
 from typing import Literal, Self
 
 from saferetry._demo.frames import Frame, read_frame
@@ -101,12 +100,7 @@ class Proxy:
         self._acceptor.start()
         return self
 
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        exc: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_exc_info: object) -> None:
         self._closing.set()
         # Connecting is the portable way to wake a blocked accept().
         socket.create_connection(("127.0.0.1", self.port)).close()
