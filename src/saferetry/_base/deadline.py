@@ -21,7 +21,8 @@ DEFAULT_POLL_INTERVAL_MS = 300_000  # in all Kafka libraries
 POLL_MARGIN = 0.1  # of the poll interval, for committing offsets and reaching the next poll
 MAX_TIME_RATIO = 0.95  # of the socket wait, so that the server gives up before the client
 
-_CLEANUP_RATIO = 0.1
+# The end of a call's time is kept for the abort, so that its locks do not outlast it.
+_CLEANUP_RATIO = 0.1  # of that time
 _MAX_CLEANUP = 0.5  # seconds
 _SHORTEST_WAIT = 0.001  # seconds; to the driver, 0 means no timeout
 _TIMER_PRECISION = 0.02  # seconds by which a wait may end early

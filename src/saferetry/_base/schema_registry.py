@@ -2,6 +2,8 @@
 
 The client is never imported. The type of an error does not show its origin: a proxy's maintenance
 page raises `JSONDecodeError`, like a bad payload. The frames that it has passed through do.
+
+This lies below `_kafka` because any handler may call a registry, and every logged error is checked.
 """
 
 from __future__ import annotations

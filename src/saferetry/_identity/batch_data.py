@@ -17,7 +17,7 @@ from saferetry._identity.canonical import encode
 from saferetry._values.models import fields_of, is_instance, is_model
 from saferetry.errors import ConfigurationError
 
-_RECENT = 24 * 3600  # seconds
+_RECENT = 24 * 3600  # seconds; a float this close to the present is a time, not a total
 
 
 def item_count(value: Any) -> int:

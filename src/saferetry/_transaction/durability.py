@@ -17,8 +17,8 @@ from saferetry._driver.types import AnyClient, AnyCollection
 from saferetry._retry.client_state import state_of
 
 # The wait for the majority lasts one retry budget, within these bounds.
-_MIN_WAIT = 2.0  # seconds
-_MAX_WAIT = 20.0  # seconds
+_MIN_WAIT = 2.0  # seconds; even a short budget must allow for ordinary replication lag
+_MAX_WAIT = 20.0  # seconds; without a majority, a long budget would only delay the error
 
 
 def majority_wait_seconds(client: AnyClient) -> float:
