@@ -71,3 +71,29 @@ def pay(order_id):
 deliver_twice(pay, 1)
 """
     assert replaced_by(code) == set()
+
+
+def test_only_an_annotation_in_doubt_loads_the_reader_of_compiled_code_and_nothing_else():
+    code = """
+import sys
+
+def loaded():
+    names = {name.rpartition(".")[2] for name in compat if name in sys.modules}
+    return names - {"_compat", "kafka", "testing"}  # listing the modules imports their packages
+
+app = saferetry.App("shop", MockClient())
+
+@app.topic("orders")
+def right(order: dict):
+    return order["cents"]
+
+assert loaded() == set()
+
+@app.topic("refunds")
+def wrong(refund: dict):
+    return refund.value()
+
+assert loaded() == {"wrong_annotations", "argument_flow"}
+report()
+"""
+    assert replaced_by(code) == set()

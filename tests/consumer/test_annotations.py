@@ -416,8 +416,8 @@ def test_model_from_the_applications_own_kafka_package_is_decoded():
 
 
 def test_unknown_interpreter_follows_the_annotation_and_warns_only_in_doubt(monkeypatch, caplog):
-    monkeypatch.setattr("saferetry._consumer.annotations.KNOWS_INTERPRETER", False)
-    monkeypatch.delattr("saferetry._consumer.annotations.flow_of")
+    monkeypatch.setattr("saferetry._compat.kafka.wrong_annotations.KNOWS_INTERPRETER", False)
+    monkeypatch.delattr("saferetry._compat.kafka.wrong_annotations.flow_of")
     app = App("shop", MockClient(), database="shop")
     received = []
 

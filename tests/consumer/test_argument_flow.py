@@ -4,7 +4,7 @@ import textwrap
 
 import pytest
 
-from saferetry._consumer.argument_flow import ARGUMENT, ITEM, flow_of
+from saferetry._compat.kafka.argument_flow import ARGUMENT, ITEM, flow_of
 
 
 def flow(parameters, body, prefix=""):

@@ -13,18 +13,10 @@ import logging
 import re
 import typing
 from collections.abc import Iterator
-from types import NoneType, SimpleNamespace
+from types import CodeType, NoneType, SimpleNamespace
 from typing import Annotated, Any, TypeVar, Union, get_args, get_origin
 
-from saferetry._base.signatures import annotated_names, annotation_of, annotation_text, closure_of
-from saferetry._consumer.argument_flow import (
-    ARGUMENT,
-    ITEM,
-    KNOWS_INTERPRETER,
-    ArgumentFlow,
-    flow_of,
-    mentions,
-)
+from saferetry._base.signatures import annotated_names, annotation_of, annotation_text
 from saferetry._consumer.decoding import Decoder, Passing, function_for_annotation
 from saferetry._consumer.typed_message import Message
 from saferetry._idempotency.handler import Handler
@@ -34,7 +26,6 @@ from saferetry.errors import ConfigurationError
 _log = logging.getLogger("saferetry")
 
 _KAFKA_PACKAGES = ("aiokafka", "cimpl", "confluent_kafka", "faststream", "kafka")
-_RAW_MESSAGE_METHODS = ("error", "latency", "leader_epoch")  # those that `Message` lacks
 _LIST_TYPES = ("Collection", "Iterable", "MutableSequence", "Sequence")
 
 # What these names mean if they are imported only under `TYPE_CHECKING`. A bare `Message` is not
@@ -160,16 +151,24 @@ class _Parameter:
 
     def _takes_message(self, declared: Any = Any) -> bool:
         """Return whether the code shows that the handler, or a decorator, needs the message."""
-        if not KNOWS_INTERPRETER:
-            self._warn_if_in_doubt(declared)
+        layers = list(self._layers())
+        # Only a decorator, or a call of `value()`, can put the annotation in doubt.
+        mentions_value = any(_mentions(function.__code__, "value") for function in layers)
+        if not (mentions_value or hasattr(self._function, "__wrapped__")):
             return False
-        for function in self._layers():
-            flow = flow_of(function.__code__)
-            if self._calls_message_method(flow, function):
-                return True
-            if _converts_argument(flow, function):
-                return not _uses_argument_as(flow, declared)
-        return False
+        # Not by name, so that the tools which freeze an application find the module.
+        from saferetry._compat.kafka import wrong_annotations  # noqa: PLC0415 - rarely needed
+
+        verdict = wrong_annotations.takes_message(
+            layers, _attributes(declared), batch=self._is_batch
+        )
+        if verdict is None and mentions_value and "value" not in _attributes(declared):
+            _log.warning(
+                "%s is followed as it stands, because saferetry cannot read compiled code on "
+                "this version of Python. If the code calls message.value(), write Message[...]",
+                self._subject,
+            )
+        return bool(verdict)
 
     def _layers(self) -> Iterator[Any]:
         """Yield the decorators' wrappers from the outermost inwards, and then the handler."""
@@ -177,24 +176,6 @@ class _Parameter:
         while hasattr(function, "__code__"):
             yield function
             function = getattr(function, "__wrapped__", None)
-
-    def _warn_if_in_doubt(self, declared: Any) -> None:
-        """Say that the annotation is trusted, although the code may call `message.value()`."""
-        if any("value" in (*dir(each), *annotated_names(each)) for each in _members(declared)):
-            return
-        if any(mentions(function.__code__, "value") for function in self._layers()):
-            _log.warning(
-                "%s is followed as it stands, because saferetry cannot read compiled code on "
-                "this version of Python. If the code calls message.value(), write Message[...]",
-                self._subject,
-            )
-
-    def _calls_message_method(self, flow: ArgumentFlow, function: Any) -> bool:
-        """Return whether a function contains `message.value()`."""
-        code = function.__code__
-        parameter = code.co_varnames[: min(code.co_argcount, 1)]  # even if it was assigned to
-        messages = (ITEM,) if self._is_batch else (ARGUMENT, *parameter)
-        return any((f"{message}.value", None) in flow.calls for message in messages)
 
 
 def _members(annotation: Any) -> list[Any]:
@@ -210,6 +191,11 @@ def _members(annotation: Any) -> list[Any]:
             return [Any]
     members = hints.members_of(annotation)
     return [each for member in members for each in _members(member)] if members[1:] else [*members]
+
+
+def _attributes(annotation: Any) -> Iterator[str]:
+    for member in _members(annotation):
+        yield from (*dir(member), *annotated_names(member))
 
 
 def _item_of(annotation: Any) -> Any:
@@ -254,20 +240,7 @@ def _is_open(member: Any) -> bool:
     return member is Any or member is object or isinstance(member, TypeVar)
 
 
-def _converts_argument(flow: ArgumentFlow, wrapper: Any) -> bool:
-    """Return whether a decorator calls the function with something other than what it got."""
-    if not hasattr(wrapper, "__wrapped__"):
-        return False
-    names = {name for name, x in closure_of(wrapper).items() if x is wrapper.__wrapped__}
-    return any(callee in names and first not in (ARGUMENT, None) for callee, first in flow.calls)
-
-
-def _uses_argument_as(flow: ArgumentFlow, declared: Any) -> bool:
-    """Return whether a function reads an attribute that this type has, and a message lacks."""
-    names = {
-        name
-        for member in _members(declared)
-        for name in (*dir(member), *annotated_names(member))
-        if not hasattr(Message, name) and name not in _RAW_MESSAGE_METHODS
-    }
-    return any(f"{owner}.{name}" in flow.attributes for owner in (ARGUMENT, ITEM) for name in names)
+def _mentions(code: CodeType, name: str) -> bool:
+    """Return whether a function, or one inside it, uses a name. This works on any interpreter."""
+    inner = (each for each in code.co_consts if isinstance(each, CodeType))
+    return name in code.co_names or any(_mentions(each, name) for each in inner)

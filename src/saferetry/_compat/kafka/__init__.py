@@ -1,1 +1,1 @@
-"""The deprecated names of `saferetry.kafka`."""
+"""The deprecated names of `saferetry.kafka`, and the tolerance of wrong annotations."""

@@ -57,12 +57,6 @@ def flow_of(code: CodeType) -> ArgumentFlow:
     return flow
 
 
-def mentions(code: CodeType, name: str) -> bool:
-    """Return whether a function, or one inside it, uses a name. This works on any interpreter."""
-    inner = (each for each in code.co_consts if isinstance(each, CodeType))
-    return name in code.co_names or any(mentions(each, name) for each in inner)
-
-
 @dataclass(slots=True)
 class _State:
     """The paths on the stack, and in the variables that hold something known."""
