@@ -13,7 +13,7 @@ from pymongo import MongoClient
 
 import saferetry
 from saferetry._base import log_limit
-from saferetry._outbox import backlog
+from saferetry._health import gauges
 from tests.support import CommandLog, Mongod, Proxy, random_name
 from tests.support.broker import uses_embedded_broker
 from tests.support.clock import driven_clock
@@ -126,7 +126,7 @@ def reset_warning_limits() -> None:
 @pytest.fixture(autouse=True)
 def reset_backlog_gauges() -> None:
     """Keep the exporter of an earlier test from making this one's apps count their backlog."""
-    backlog.gauges.is_exported = False
+    gauges.is_exported = False
 
 
 @pytest.hookimpl(tryfirst=True)

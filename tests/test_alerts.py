@@ -13,7 +13,6 @@ from saferetry import events, metrics
 from saferetry._cli.main import app as command_line
 from saferetry._health import gauges
 from saferetry._health.problems import STORED_KINDS
-from saferetry._outbox import backlog
 from saferetry._runtime import lag
 from saferetry._runtime.status import PartitionStatus
 
@@ -30,11 +29,11 @@ ALERTS = re.findall(r"- alert: (\w+)", RULES)
 def samples(monkeypatch):
     """What the exporter yields once every kind of event and gauge has a value."""
     monkeypatch.setattr(events, "_listeners", set())
-    waiting = backlog.Backlog(messages=1, calls=1, parked=1, oldest=1.0)
-    monkeypatch.setattr(backlog.gauges, "_samples", {"shop": waiting})
+    items = {("shop", kind): 1 for kind in ("messages", "calls", "parked")}
+    waiting = gauges._Sample(outbox_items=items, outbox_ages={("shop",): 1.0})
     problems = {("shop", kind): 1 for kind in STORED_KINDS}
     stored = gauges._Sample(problems, letters={("shop", "orders", "lost"): 1}, in_flight={})
-    monkeypatch.setattr(gauges, "_samples", {None: stored})
+    monkeypatch.setattr(gauges, "_samples", {"backlog": waiting, "state": stored})
     registry = CollectorRegistry()
     metrics.to_prometheus(registry)
     for kind in get_args(events.Kind):

@@ -32,10 +32,10 @@ from saferetry._idempotency.model import Failed, Failure
 from saferetry._idempotency.verdict import Verdict, decide
 from saferetry._identity.keys import Key, batch_key
 from saferetry._kafka.config import KafkaConfig
-from saferetry._outbox.backlog import measure
 from saferetry._outbox.calls.functions import AfterCommitFunction
 from saferetry._outbox.calls.parked import release_parked
 from saferetry._outbox.messages import GivenHeaders, Payload, new_message
+from saferetry._outbox.report import measure
 from saferetry._registry import Registry
 from saferetry._runtime.blocking import ensure_event_loop
 from saferetry._runtime.signals import stop_on_signals

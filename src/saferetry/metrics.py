@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from saferetry import events
 from saferetry._base.validation import extra
 from saferetry._health import gauges as health
-from saferetry._outbox import backlog
 from saferetry._runtime import lag, tracing
 
 if TYPE_CHECKING:
@@ -69,13 +68,13 @@ _GAUGES = (
         "saferetry.outbox.items",
         "Messages, calls and parked calls in the outbox",
         ("app", "kind"),
-        backlog.gauges.counts,
+        health.outbox_items,
     ),
     _Gauge(
         "saferetry.outbox.oldest",
         "Age of the oldest item in the outbox that is not parked",
         ("app",),
-        backlog.gauges.ages,
+        health.outbox_ages,
         is_seconds=True,
     ),
 )
@@ -200,4 +199,4 @@ def _export(
             observe_wait({**labels, "collection": event.collection or ""}, event.seconds)
 
     events.listen(on_event)
-    backlog.gauges.is_exported = True
+    health.is_exported = True

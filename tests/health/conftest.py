@@ -14,7 +14,7 @@ __all__ = ["app", "database", "expose"]
 def gauge(monkeypatch, shop):
     """Exports the gauges, and returns the value of one for the shop's app."""
     monkeypatch.setattr("saferetry.events._listeners", set())
-    monkeypatch.setattr("saferetry._outbox.backlog.gauges.is_exported", False)
+    monkeypatch.setattr("saferetry._health.gauges.is_exported", False)
     monkeypatch.setattr("saferetry._health.gauges._SAMPLE_INTERVAL", 0.1)
     monkeypatch.setattr("saferetry._health.gauges._REST_RATIO", 1)
     registry = CollectorRegistry()

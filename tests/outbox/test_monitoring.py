@@ -44,7 +44,7 @@ async def test_gauges_show_the_backlog_during_a_run(service, monkeypatch):
 @sync_only
 async def test_gauges_vanish_while_the_backlog_cannot_be_measured(service, admin, monkeypatch):
     monkeypatch.setattr("saferetry.events._listeners", set())
-    monkeypatch.setattr("saferetry._outbox.backlog._SAMPLE_INTERVAL", 0.05)
+    monkeypatch.setattr("saferetry._health.gauges._BACKLOG_INTERVAL", 0.05)
     registry = CollectorRegistry()
     metrics.to_prometheus(registry)
     name = service.app.name
@@ -58,6 +58,25 @@ async def test_gauges_vanish_while_the_backlog_cannot_be_measured(service, admin
         with fail_command(admin, app_name=name, commands=["aggregate"], errorCode=13):
             await until(lambda: oldest() is None)
         await until(lambda: oldest() == 0)
+
+
+@sync_only
+async def test_an_unexpected_error_of_the_backlogs_gauges_is_logged_and_the_run_goes_on(
+    service, monkeypatch, caplog
+):
+    monkeypatch.setattr("saferetry.events._listeners", set())
+    monkeypatch.setattr("saferetry._health.gauges._BACKLOG_INTERVAL", 0.05)
+    registry = CollectorRegistry()
+    metrics.to_prometheus(registry)
+    gauge = ("saferetry_outbox_oldest_seconds", {"app": service.app.name})
+    service.app.after_commit(lambda: None)
+    outbox = service.plain_db.saferetry_outbox
+    outbox.insert_one({"app": service.app.name, "topic": "events", "ts": "edited"})
+
+    async with running(service) as until:
+        await until(lambda: caplog.text.count("the gauges are not updated: AttributeError") > 1)
+        outbox.delete_many({})
+        await until(lambda: registry.get_sample_value(*gauge) == 0)
 
 
 async def test_a_failed_call_ends_its_span_with_the_error_and_is_kept(service, finished_spans):

@@ -1,4 +1,4 @@
-"""The gauges of an app's stored state, which a thread samples so that a scrape never waits."""
+"""The gauges of an app's stored state, which threads sample so that a scrape never waits."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import logging
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 
 from pymongo import IndexModel
 from pymongo.errors import PyMongoError
@@ -20,7 +21,7 @@ from saferetry._health.problems import STORED_KINDS, problems_in
 from saferetry._health.stored import StoredState
 from saferetry._idempotency.setup import add_optional_index
 from saferetry._kafka.config import KafkaConfig
-from saferetry._outbox import backlog
+from saferetry._outbox.report import measure
 from saferetry._outbox.store import OutboxStore
 from saferetry._runtime import lag
 from saferetry._runtime.background import in_background
@@ -30,7 +31,9 @@ from saferetry._runtime.supervisor import Supervisor, briefly, join_all
 
 _Values = dict[tuple[str, ...], float]
 
-_SAMPLE_INTERVAL = 30.0  # seconds
+# The seconds between samples. The backlog is counted in indexes, and so costs less than the rest.
+_BACKLOG_INTERVAL = 15.0
+_SAMPLE_INTERVAL = 30.0
 _SAMPLE_TIMEOUT = 300.0  # seconds, which suffice for millions of waiting letters
 _REST_RATIO = 20  # a slow sample is followed by this many times its duration without another
 
@@ -39,14 +42,27 @@ _log = logging.getLogger("saferetry")
 
 @dataclass(frozen=True, slots=True)
 class _Sample:
-    """The values of each gauge for one app, by their labels."""
+    """The values of some gauges for one app, by their labels."""
 
-    problems: _Values
-    letters: _Values
-    in_flight: _Values
+    problems: _Values = field(default_factory=dict)
+    letters: _Values = field(default_factory=dict)
+    in_flight: _Values = field(default_factory=dict)
+    outbox_items: _Values = field(default_factory=dict)
+    outbox_ages: _Values = field(default_factory=dict)
 
 
-_samples: dict[Sampler, _Sample] = {}
+is_exported = False  # set by an exporter; until then nothing is measured
+_samples: dict[Callable[[], _Sample], _Sample] = {}  # the latest of each source
+
+
+def outbox_items() -> _Values:
+    """Return the number of items in the outbox by app and kind. Thread-safe."""
+    return _merge(sample.outbox_items for sample in _samples.copy().values())
+
+
+def outbox_ages() -> _Values:
+    """Return the oldest item's age in seconds by app; 0 if nothing waits. Thread-safe."""
+    return _merge(sample.outbox_ages for sample in _samples.copy().values())
 
 
 def problems() -> _Values:
@@ -81,7 +97,7 @@ class Sampler:
         config: the Kafka settings, without which no letter is known to be lost.
         topic_ids: returns the IDs of the topics, as far as the consumer knows them.
         run_steps: runs operations on the app's client.
-        supervisor: starts the thread, and says when the run stops.
+        supervisor: starts the threads, and says when the run stops.
     """
 
     def __init__(
@@ -104,8 +120,11 @@ class Sampler:
         self._log_starts: dict[tuple[str, int], int] = {}
 
     def start(self) -> None:
-        """Start sampling."""
-        self._threads.append(self._supervisor.start_thread("health", self._sample_until_stopped))
+        """Start two threads, so that a flood of dead letters does not delay the outbox's gauges."""
+        state = partial(self._repeat, self._sample_state, _SAMPLE_INTERVAL, _REST_RATIO)
+        backlog = partial(self._repeat, self._sample_backlog, _BACKLOG_INTERVAL, rest_ratio=0)
+        self._threads.append(self._supervisor.start_thread("health", state))
+        self._threads.append(self._supervisor.start_thread("backlog", backlog))
 
     def finish(self, _until: float, /) -> list[str]:
         """Return at once, because sampling has no work to lose."""
@@ -116,8 +135,35 @@ class Sampler:
         join_all(self._threads, briefly(until))
         return []
 
-    def _sample(self) -> _Sample:
-        """Read the app's state once."""
+    def _repeat(self, source: Callable[[], _Sample], interval: float, rest_ratio: float) -> None:
+        stopping = self._supervisor.stopping
+        try:
+            while not stopping.is_set():
+                started = clock.monotonic()
+                if is_exported:
+                    self._publish(source)
+                seconds = min(rest_ratio * (clock.monotonic() - started), _SAMPLE_TIMEOUT)
+                stopping.wait(max(interval, seconds))
+        finally:
+            _samples.pop(source, None)
+
+    def _publish(self, source: Callable[[], _Sample]) -> None:
+        try:
+            _samples[source] = source()
+        except Exception as exc:  # noqa: BLE001 - a gauge must not end the run
+            _samples.pop(source, None)  # an old sample would look healthy
+            if not isinstance(exc, PyMongoError | StoppedError):  # the workers report outages
+                _log.warning("%s: the gauges are not updated: %s", self._store.app, error_name(exc))
+
+    def _sample_backlog(self) -> _Sample:
+        app = self._store.app
+        backlog = self._run_steps(in_background(measure(self._store)))
+        return _Sample(
+            outbox_items={(app, kind): backlog[kind] for kind in ("messages", "calls", "parked")},
+            outbox_ages={(app,): backlog["oldest"] or 0.0},
+        )
+
+    def _sample_state(self) -> _Sample:
         client, database = self._store.client, self._store.database
         if not self._has_checked_index:  # only redrives add it, and those of release 0.3 did not
             records = letter_state.redriven_collection(client, database)
@@ -139,26 +185,6 @@ class Sampler:
                 if each.in_flight is not None
             },
         )
-
-    def _sample_until_stopped(self) -> None:
-        stopping = self._supervisor.stopping
-        try:
-            while not stopping.is_set():
-                started = clock.monotonic()
-                if backlog.gauges.is_exported:
-                    self._publish_sample()
-                seconds = min(_REST_RATIO * (clock.monotonic() - started), _SAMPLE_TIMEOUT)
-                stopping.wait(max(_SAMPLE_INTERVAL, seconds))
-        finally:
-            _samples.pop(self, None)
-
-    def _publish_sample(self) -> None:
-        try:
-            _samples[self] = self._sample()
-        except Exception as exc:  # noqa: BLE001 - a gauge must not end the run
-            _samples.pop(self, None)  # an old sample would look healthy
-            if not isinstance(exc, PyMongoError | StoppedError):  # the workers report outages
-                _log.warning("%s: the gauges are not updated: %s", self._store.app, error_name(exc))
 
     def _count_letters(self, report: AppReport) -> _Values:
         all_letters = [topic.letters for topic in report.topics]

@@ -22,8 +22,7 @@ from saferetry._driver.topology import is_standalone
 from saferetry._driver.types import AnyClient
 from saferetry._health.letters import WaitingLetters, read_letters
 from saferetry._health.model import AppReport, PartitionReport, Release, TopicReport
-from saferetry._outbox.backlog import Backlog
-from saferetry._outbox.report import OutboxReport, report_on
+from saferetry._outbox.report import Backlog, OutboxReport, report_on
 from saferetry._outbox.store import OutboxStore, apps_in
 
 T = TypeVar("T")

@@ -1,15 +1,16 @@
-"""What holds up an app's outbox, as MongoDB alone shows it. No relay or worker needs to run."""
+"""What waits in an app's outbox, as MongoDB alone shows it. No relay or worker needs to run."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import TypedDict
 
 from bson import ObjectId
 
+from saferetry._base import clock
 from saferetry._base.steps import Steps
 from saferetry._driver.types import Document
-from saferetry._outbox.backlog import Backlog, age_of, measure
 from saferetry._outbox.store import (
     IS_CALL,
     IS_HELD,
@@ -21,6 +22,16 @@ from saferetry._outbox.store import (
 )
 
 _HEAD_FIELDS = ("ts", "error", "reason")
+_TIME_ONLY = {"_id": False, "ts": True}  # the indexes have it
+
+
+class Backlog(TypedDict):
+    """Three disjoint counts, and the age in seconds of the oldest item that is not parked."""
+
+    messages: int
+    calls: int
+    parked: int
+    oldest: float | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +88,26 @@ class OutboxReport:
     def blocked_topics(self) -> list[Queue]:
         """The topics whose first message Kafka has refused, with Kafka's `error`."""
         return [topic for topic in self.topics if topic.error is not None]
+
+
+def measure(store: OutboxStore) -> Steps[Backlog]:
+    """Return an app's backlog. Messages and waiting calls are counted in the indexes."""
+    collection = store.collection
+    of_app = {"app": store.app}
+    topics = yield from store.topics()
+    queues: list[Document] = [IS_CALL | IS_WAITING_CALL]
+    queues += [{"topic": topic} for topic in topics]
+    ages = []
+    for queue in queues:
+        head = yield partial(collection.find_one, {**of_app, **queue}, _TIME_ONLY, sort=store.order)
+        if head is not None:
+            ages.append(_age_of(head))
+    return Backlog(
+        messages=(yield partial(collection.count_documents, of_app | IS_MESSAGE)),
+        calls=(yield partial(collection.count_documents, of_app | IS_CALL | IS_WAITING_CALL)),
+        parked=(yield partial(collection.count_documents, of_app | IS_PARKED)),
+        oldest=max(ages, default=None),
+    )
 
 
 def report_on(store: OutboxStore) -> Steps[OutboxReport]:
@@ -142,4 +173,9 @@ def _queue(store: OutboxStore, group: Document, query: Document) -> Steps[list[Q
     if head is None:
         return []
     error, reason = head.get("error"), head.get("reason")
-    return [Queue(group["_id"], group["count"], age_of(head), head["_id"], error, reason)]
+    return [Queue(group["_id"], group["count"], _age_of(head), head["_id"], error, reason)]
+
+
+def _age_of(item: Document) -> float:
+    """Return the seconds since a message or call was stored."""
+    return max(0.0, clock.since_epoch() - float(item["ts"].time))

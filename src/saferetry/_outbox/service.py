@@ -1,4 +1,4 @@
-"""The outbox as a part of a run: the relay, the call workers and the backlog's gauges."""
+"""The outbox as a part of a run: the relay and the call workers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from saferetry._base import clock
 from saferetry._base.logins import Rejections
 from saferetry._base.steps import Steps
 from saferetry._kafka.config import KafkaConfig
-from saferetry._outbox.backlog import gauges
 from saferetry._outbox.calls.functions import AfterCommitFunction
 from saferetry._outbox.calls.workers import CallWorkers
 from saferetry._outbox.store import IS_UNSENT, OutboxStore
@@ -114,8 +113,6 @@ class OutboxService:
         if self._workers is not None:
             for number in range(self._worker_count):
                 self._calls.threads.append(start_thread(f"calls-{number}", self._workers.work))
-        sample = partial(gauges.sample, self._store, self._run_steps, self._supervisor.stopping)
-        self._observers.append(start_thread("backlog", sample))
 
     def finish(self, until: float) -> list[str]:
         """Deliver what has been committed so far: first the calls, since they may publish."""
