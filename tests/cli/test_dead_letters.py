@@ -13,7 +13,7 @@ from pymongo import monitoring
 from saferetry import App, MongoClient
 from saferetry._base.steps import run
 from saferetry._cli.dead_letters import format_time
-from saferetry._consumer.admin.redrive import LetterBacklog, LetterFilter, letter_backlog
+from saferetry._consumer.admin.redrive import DeadLetterQueue, LetterFilter
 from saferetry._consumer.processing.dead_letters import DeadLetterProducer
 from saferetry._consumer.processing.redrive_record import RedriveRecords
 from saferetry._kafka.config import KafkaConfig
@@ -64,9 +64,11 @@ def listed(cli, app, field, *options):
 
 
 def backlog_of(shop, app):
+    """Return the number of waiting letters, and the origins of the lost ones."""
     registry = registry_of(app)
     kafka = {"bootstrap.servers": shop.kafka.address, "fetch.wait.max.ms": 10}
-    return letter_backlog(app.name, registry.records, registry.topics[0], kafka)
+    queue = DeadLetterQueue(app.name, registry.records, registry.topics, kafka)
+    return sum(entry.state == "waiting" for entry in queue.scan(LetterFilter())), queue.find_lost()
 
 
 def test_letter_has_its_key_and_only_a_permitted_reason(app, fail, cli, monkeypatch):
@@ -212,18 +214,18 @@ def test_message_that_is_rewound_during_a_redrive_is_left_to_the_consumer(shop, 
 
 
 def test_missing_letter_is_lost_until_it_is_discarded(shop, app, fail, cli):
-    assert backlog_of(shop, app) == LetterBacklog()
+    assert backlog_of(shop, app) == (0, [])
     fail(is_kept=False)
     fail(ValueError())
     lost = f"{shop.name}/0/0"
-    assert backlog_of(shop, app) == LetterBacklog(1, [lost])
+    assert backlog_of(shop, app) == (1, [lost])
     listing = text_of(cli(app, "dead-letters list"))
     assert f"{lost} - lost - " in listing
     assert "1 waiting, 1 lost" in listing
     assert listed(cli, app, "state", "--error", "KeyError") == []
     assert listed(cli, app, "state", "--origin", f"{shop.name}/0/1") == ["waiting"]
     cli(app, "dead-letters discard", "--origin", lost, "--yes")
-    assert backlog_of(shop, app) == LetterBacklog(1, [])
+    assert backlog_of(shop, app) == (1, [])
 
 
 @pytest.mark.apache_kafka

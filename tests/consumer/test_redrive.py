@@ -16,8 +16,9 @@ import pytest
 from confluent_kafka import KafkaError, Message
 
 from saferetry._consumer.admin.reading import read_topic
-from saferetry._consumer.admin.redrive import DeadLetterQueue, LetterFilter, RedriveState
+from saferetry._consumer.admin.redrive import DeadLetterQueue, LetterFilter
 from saferetry._consumer.admin.seek import positions, set_offsets
+from saferetry._consumer.offsets.letter_state import RedriveState
 from saferetry._consumer.processing.dead_letters import letter_headers, parse_letter
 from saferetry._kafka import clients
 from saferetry._kafka.config import KafkaConfig

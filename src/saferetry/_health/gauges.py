@@ -15,8 +15,7 @@ from pymongo.errors import PyMongoError
 from saferetry._base import clock
 from saferetry._base.error_codes import error_name
 from saferetry._consumer.offsets import letter_state
-from saferetry._health.letters import WaitingLetters
-from saferetry._health.model import AppReport, Release
+from saferetry._health.model import AppReport, Release, WaitingLetters
 from saferetry._health.problems import STORED_KINDS, problems_in
 from saferetry._health.stored import StoredState
 from saferetry._idempotency.setup import add_optional_index

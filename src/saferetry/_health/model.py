@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from saferetry._consumer.offsets.in_flight import InFlight
 from saferetry._consumer.offsets.missing import MissingOffset
 from saferetry._consumer.offsets.refusal import Refusal
 from saferetry._consumer.offsets.streak import StoredStreak
 from saferetry._consumer.topic import Topic
-from saferetry._health.letters import WaitingLetters
+from saferetry._kafka.origins import Origin
 from saferetry._outbox.report import OutboxReport
 
 
@@ -69,6 +70,43 @@ class PartitionReport:
         if self.offset is None or self.end is None or self.offset > self.end:
             return None
         return self.end - self.offset
+
+
+@dataclass(slots=True)
+class WaitingLetters:
+    """The failed messages of one app and topic that have not taken effect.
+
+    Attributes:
+        app: the app's name.
+        topic: the messages' own topic.
+        count: how many there are, including those whose letters are lost.
+        offsets: those of their letters, by dead-letter topic and partition, as far as stored.
+    """
+
+    app: str
+    topic: str
+    count: int = 0
+    offsets: dict[tuple[str, int], array[int]] = field(default_factory=dict)
+
+    @property
+    def letter_topics(self) -> list[str]:
+        """The dead-letter topics that are known to have been given these letters."""
+        return sorted({topic for topic, _ in self.offsets})
+
+    def add(self, letter: Origin | None) -> None:
+        """Count a message, whose letter has this position if that is known."""
+        self.count += 1
+        if letter is not None:
+            place = (letter.topic, letter.partition)
+            self.offsets.setdefault(place, array("q")).append(letter.offset)
+
+    def count_deleted(self, log_starts: Mapping[tuple[str, int], int]) -> int:
+        """Return how many of the letters lie before the start of their log."""
+        return sum(
+            offset < log_starts.get(place, 0)
+            for place, offsets in self.offsets.items()
+            for offset in offsets
+        )
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)

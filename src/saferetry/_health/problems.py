@@ -9,8 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from saferetry._driver.topology import STANDALONE_REMEDY
-from saferetry._health.letters import WaitingLetters
-from saferetry._health.model import AppReport, PartitionReport, Release, TopicReport
+from saferetry._health.model import AppReport, PartitionReport, Release, TopicReport, WaitingLetters
 from saferetry._outbox.report import OutboxReport, Queue
 from saferetry._outbox.store import COLLECTION
 

@@ -14,14 +14,20 @@ from saferetry._base.error_codes import Code
 from saferetry._base.steps import Steps
 from saferetry._consumer.offsets.choice import AmbiguousOffsetError, choose_offset
 from saferetry._consumer.offsets.in_flight import in_flight_at
+from saferetry._consumer.offsets.letter_state import WaitingMessage, visit_waiting
 from saferetry._consumer.offsets.presence import is_running
 from saferetry._consumer.offsets.refusal import stored_refusal
 from saferetry._consumer.offsets.store import Document, offsets_collection, progress_of
 from saferetry._consumer.offsets.streak import read_streaks
 from saferetry._driver.topology import is_standalone
 from saferetry._driver.types import AnyClient
-from saferetry._health.letters import WaitingLetters, read_letters
-from saferetry._health.model import AppReport, PartitionReport, Release, TopicReport
+from saferetry._health.model import (
+    AppReport,
+    PartitionReport,
+    Release,
+    TopicReport,
+    WaitingLetters,
+)
 from saferetry._outbox.report import Backlog, OutboxReport, report_on
 from saferetry._outbox.store import OutboxStore, apps_in
 
@@ -125,8 +131,18 @@ class StoredState:
         ]
 
     def _read_letters(self) -> Steps[list[WaitingLetters]]:
-        steps = read_letters(self._client, self._database)
-        return (yield from self._allowed(own_collections.REDRIVEN.name, steps, []))
+        return (yield from self._allowed(own_collections.REDRIVEN.name, self._count_letters(), []))
+
+    def _count_letters(self) -> Steps[list[WaitingLetters]]:
+        """Return the waiting letters of all apps, sorted by app and topic."""
+        found: dict[tuple[str, str], WaitingLetters] = {}
+
+        def count(message: WaitingMessage) -> None:
+            owner = (message.id["app"], message.topic)
+            found.setdefault(owner, WaitingLetters(*owner)).add(message.letter)
+
+        yield from visit_waiting(self._client, self._database, {}, count)
+        return [found[owner] for owner in sorted(found)]
 
     def _read_outboxes(self) -> Steps[dict[str, OutboxReport]]:
         collection = OutboxStore("", self._client, self._database).collection

@@ -13,7 +13,7 @@ from confluent_kafka import Consumer, KafkaException, TopicPartition
 
 from saferetry._base import clock
 from saferetry._consumer.admin.reading import read_first_messages
-from saferetry._consumer.admin.redrive import letter_backlog
+from saferetry._consumer.admin.redrive import DeadLetterQueue
 from saferetry._consumer.offsets.assignment import missing_offset
 from saferetry._consumer.offsets.store import OffsetStore, offsets_collection
 from saferetry._consumer.offsets.topic_offsets import TopicOffsets
@@ -99,8 +99,8 @@ class ProgressReader:
         if topic.letters.count and topic.dead_letter_topic in cluster.topics:
             with self._noting_errors():
                 handler = self._topics[topic.name]
-                backlog = letter_backlog(self._app, self._records, handler, config.settings)
-                topic = replace(topic, lost_letters=backlog.lost)
+                queue = DeadLetterQueue(self._app, self._records, [handler], config.settings)
+                topic = replace(topic, lost_letters=queue.find_lost())
         return topic
 
     def _partitions(

@@ -18,7 +18,11 @@ from saferetry._base.validation import require
 from saferetry._consumer.admin.digests import DigestTable
 from saferetry._consumer.admin.reading import read_topic
 from saferetry._consumer.admin.redriver import Entry, OnBatch, OnError, TopicRedriver
-from saferetry._consumer.offsets.letter_state import RedriveState
+from saferetry._consumer.offsets.letter_state import (
+    WaitingMessage,
+    records_of,
+    visit_waiting,
+)
 from saferetry._consumer.offsets.store import offsets_collection, progress_of
 from saferetry._consumer.processing.dead_letters import StoredDeadLetter, parse_letter
 from saferetry._consumer.processing.execution import BatchExecutor
@@ -173,6 +177,12 @@ class DeadLetterQueue:
                 filter(selection.matches_lost, lost), key=lambda each: (each.partition, each.offset)
             )
 
+    def find_lost(self) -> list[str]:
+        """Read all letters, and return the origins of the waiting messages that have none."""
+        for _ in self.scan(LetterFilter()):
+            pass
+        return [record.origin for record in self.lost]
+
     def redrive(
         self,
         entries: Iterable[Entry],
@@ -228,11 +238,12 @@ class DeadLetterQueue:
         topic = self._topics.get(name)
         usual = (topic.dead_letters if topic else None) or self._source
 
-        def add(record: RedriveRecord) -> None:
-            if (record.letter.topic if record.letter else usual) in self._sources:
-                table.add(record.digest, record.origin)
+        def add(message: WaitingMessage) -> None:
+            if (message.letter.topic if message.letter else usual) in self._sources:
+                table.add(message.id["digest"], message.id["origin"])
 
-        self._run_steps(self._redrives.visit_waiting(name, add))
+        query = records_of(self._app, name)
+        self._run_steps(visit_waiting(self._records.client, self._records.database, query, add))
 
     def _letters(self, topics: Collection[str]) -> Iterator[StoredDeadLetter]:
         self.foreign_count = 0
@@ -242,37 +253,6 @@ class DeadLetterQueue:
                     yield letter
                 else:
                     self.foreign_count += 1
-
-
-@dataclass(frozen=True, slots=True)
-class LetterBacklog:
-    """The failed messages of one topic that need an operator.
-
-    Attributes:
-        waiting: How many a redrive would process.
-        lost: The origins of those whose letters are gone from the dead-letter topic.
-    """
-
-    waiting: int = 0
-    lost: Sequence[str] = ()
-
-
-def letter_backlog(
-    app: str, records: RecordStore, topic: Topic, kafka: Mapping[str, object]
-) -> LetterBacklog:
-    """Count a topic's waiting and lost dead letters. Kafka is read only if there are any.
-
-    Raises:
-        SafeRetryError: The dead-letter topic cannot be read.
-    """
-    if topic.dead_letters is None:
-        return LetterBacklog()
-    redrives = RedriveRecords(records.client, records.database, app)
-    if not step_runner_for(records.client)(redrives.waiting(topic.name)):
-        return LetterBacklog()
-    queue = DeadLetterQueue(app, records, [topic], kafka)
-    waiting = sum(entry.state is RedriveState.WAITING for entry in queue.scan(LetterFilter()))
-    return LetterBacklog(waiting, [record.origin for record in queue.lost])
 
 
 def _chunks(items: Iterable[T], letter_of: Callable[[T], StoredDeadLetter]) -> Iterator[list[T]]:

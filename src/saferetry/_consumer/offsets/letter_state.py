@@ -5,17 +5,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import StrEnum
+from functools import partial
+from typing import NamedTuple
 
 from saferetry._base import own_collections
-from saferetry._consumer.offsets.store import Document, offsets_collection
+from saferetry._base.steps import Steps
+from saferetry._consumer.offsets.store import Document, offsets_collection, progress_of
 from saferetry._driver.types import AnyClient, AnyCollection
 from saferetry._kafka.origins import Origin, parse_origin
 
 COLLECTION = own_collections.REDRIVEN.name
 # With this index, a query for unresolved messages passes over those that have been dealt with.
 UNRESOLVED_INDEX = ("at", "_id")
+_PAGE_LENGTH = 2_000  # records
 
 
 class RedriveState(StrEnum):
@@ -30,6 +34,14 @@ class RedriveState(StrEnum):
     DISCARDED = "discarded"
     # It would be waiting, but the dead-letter topic no longer has its letter.
     LOST = "lost"
+
+
+class WaitingMessage(NamedTuple):
+    """A failed message that needs an operator."""
+
+    id: Document  # of its record
+    topic: str
+    letter: Origin | None  # where its latest letter was sent; releases up to 0.4 did not store that
 
 
 def redriven_collection(client: AnyClient, database: str) -> AnyCollection:
@@ -59,17 +71,52 @@ def is_unsent(offset: int, offsets: Sequence[Document]) -> bool:
     return any(each.get("dead") == offset < each["next"] for each in offsets)
 
 
-def awaits_operator(offset: int, document: Document, offsets: Sequence[Document]) -> bool:
-    """Return whether a message is waiting, and its letter has been sent."""
-    is_waiting = state_of(offset, document, offsets) is RedriveState.WAITING
-    return is_waiting and not is_unsent(offset, offsets)
-
-
 def count_seeks(offset: int, offsets: Sequence[Document]) -> int:
     """Return how many seeks have covered a message."""
     return sum(start <= offset for each in offsets for start in each.get("replays", ()))
 
 
-def letter_of(document: Document) -> Origin | None:
-    """Return where a record's latest letter was sent. Releases up to 0.4 did not store that."""
-    return parse_origin(document.get("letter", ""))
+def records_of(app: str, topic: str) -> Document:
+    """Return the filter for the records of one topic's failed messages."""
+    # A range of whole IDs uses the index. In it, "0" is the character after "/".
+    first, last = ({"app": app, "origin": f"{topic}{end}"} for end in "/0")
+    return {"_id": {"$gte": first, "$lt": last}}
+
+
+def visit_waiting(
+    client: AnyClient, database: str, query: Document, visit: Callable[[WaitingMessage], None]
+) -> Steps[None]:
+    """Pass each waiting message whose record matches to a function, in any order.
+
+    The records are read in pages, so that a flood of letters cannot exhaust the memory.
+    """
+    offsets = offsets_collection(client, database)
+    records = redriven_collection(client, database)
+    cursor = records.find({**query, "at": None}, batch_size=_PAGE_LENGTH)
+    while page := (yield partial(cursor.to_list, _PAGE_LENGTH)):
+        # For each page anew, because a state needs offsets that were read after the record.
+        stored: dict[tuple[str, str], dict[int, list[Document]]] = {}
+        for document in page:
+            if (origin := parse_origin(document["_id"]["origin"])) is None:
+                continue
+            owner = (document["_id"]["app"], origin.topic)
+            if owner not in stored:
+                stored[owner] = yield from _read_offsets(offsets, *owner)
+            of_partition = stored[owner].get(origin.partition, ())
+            if _awaits_operator(origin.offset, document, of_partition):
+                letter = parse_origin(document.get("letter", ""))
+                visit(WaitingMessage(document["_id"], origin.topic, letter))
+
+
+def _awaits_operator(offset: int, document: Document, offsets: Sequence[Document]) -> bool:
+    """Return whether a message is waiting, and its letter has been sent."""
+    is_waiting = state_of(offset, document, offsets) is RedriveState.WAITING
+    return is_waiting and not is_unsent(offset, offsets)
+
+
+def _read_offsets(offsets: AnyCollection, app: str, topic: str) -> Steps[dict[int, list[Document]]]:
+    query = {**progress_of(app, topic), "next": {"$exists": True}}
+    by_partition: dict[int, list[Document]] = {}
+    for document in (yield lambda: offsets.find(query).to_list()):
+        by_partition.setdefault(document["_id"]["partition"], []).append(document)
+    return by_partition

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import cast
 
 import bson
@@ -35,7 +35,6 @@ from saferetry._kafka.messages import headers_of, origin_of
 from saferetry._kafka.origins import Origin, parse_origin
 
 _CREATE = {"$setOnInsert": {"at": None}}
-_PAGE_LENGTH = 1000
 
 
 class RedriveRecords:
@@ -59,7 +58,7 @@ class RedriveRecords:
         return RedriveRecord(self, origin, digest)
 
     def prepare_to_resolve(self) -> Steps[None]:
-        """Add the index by which `waiting` passes over the messages that have been dealt with."""
+        """Add the index by which a scan passes over the messages that have been dealt with."""
         yield from add_optional_index(self.collection, IndexModel(letter_state.UNRESOLVED_INDEX))
 
     def states(self, records: Sequence[RedriveRecord]) -> Steps[list[RedriveState]]:
@@ -86,27 +85,6 @@ class RedriveRecords:
         if record.state_from({**documents[0], "at": None}, offsets) is not RedriveState.WAITING:
             return None
         return record.state_from(documents[0], offsets)
-
-    def waiting(self, topic: str) -> Steps[list[RedriveRecord]]:
-        """Return a topic's waiting messages whose letters have been sent, in the log's order."""
-        waiting: list[RedriveRecord] = []
-        yield from self.visit_waiting(topic, waiting.append)
-        return sorted(waiting, key=lambda record: (record.partition, record.offset))
-
-    def visit_waiting(self, topic: str, visit: Callable[[RedriveRecord], object]) -> Steps[None]:
-        """Pass the same messages to a function in any order, without keeping them."""
-        # A range of whole IDs uses the index. In it, "0" is the character after "/".
-        first, last = ({"app": self.app, "origin": f"{topic}{end}"} for end in "/0")
-        query = {"_id": {"$gte": first, "$lt": last}, "at": None}
-        cursor = self.collection.find(query, batch_size=_PAGE_LENGTH)
-        while documents := (yield lambda: cursor.to_list(_PAGE_LENGTH)):
-            ids = [each["_id"] for each in documents]
-            records = [RedriveRecord(self, each["origin"], each["digest"]) for each in ids]
-            offsets = yield from self.read_offsets(records)
-            for record, document in zip(records, documents, strict=True):
-                if letter_state.awaits_operator(record.offset, document, offsets[record.partition]):
-                    record.letter = letter_state.letter_of(document)
-                    visit(record)
 
     def create(self, records: Sequence[RedriveRecord]) -> Steps[None]:
         """Store the records that are missing, so that they can be marked."""
@@ -151,7 +129,6 @@ class RedriveRecord:
         digest: Identifies the message. It covers the content, because a recreated topic reuses
             offsets, but not the timestamp, which can differ between copies of a letter.
         id: The `_id` of the document.
-        letter: Where its latest letter was sent, if `RedriveRecords.waiting` has found that stored.
     """
 
     def __init__(self, records: RedriveRecords, origin: str, digest: str) -> None:
@@ -161,7 +138,6 @@ class RedriveRecord:
         self.offset = offset
         self.digest = digest
         self.id = {"app": records.app, "origin": origin, "digest": digest}
-        self.letter: Origin | None = None
         self._records = records
         self._collection = records.collection
 
