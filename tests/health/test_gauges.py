@@ -156,7 +156,7 @@ def test_letters_still_count_as_waiting_while_kafka_cannot_be_asked(shop, app, g
     def refuse(*_):
         raise KafkaException(KafkaError(KafkaError.TOPIC_AUTHORIZATION_FAILED))
 
-    monkeypatch.setattr("saferetry._health.log_starts.log_ranges", refuse)
+    monkeypatch.setattr("saferetry._kafka.cluster.log_ranges", refuse)
     add_handler(shop, app, dead_letters=shop.dead)
     produce(shop, "bad")
     with shop.running(app):

@@ -199,6 +199,6 @@ class Sampler:
         """Ask Kafka only while letters wait. During an outage, its last answers remain."""
         places = {place for letters in all_letters for place in letters.offsets}
         if places and self._config is not None:
-            from saferetry._health.log_starts import log_starts  # noqa: PLC0415 - optional
+            from saferetry._kafka.cluster import log_starts  # noqa: PLC0415 - optional
 
             self._log_starts.update(log_starts(self._config, places))

@@ -5,21 +5,21 @@ Offsets and failures come from MongoDB, and so are known while Kafka is down.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import replace
 
-from confluent_kafka import Consumer, KafkaException, TopicPartition
+from confluent_kafka import Consumer, KafkaException, Message, TopicPartition
 
 from saferetry._base import clock
 from saferetry._consumer.admin.reading import read_first_messages
 from saferetry._consumer.admin.redrive import DeadLetterQueue
 from saferetry._consumer.offsets.assignment import missing_offset
+from saferetry._consumer.offsets.refusal import Refusal
 from saferetry._consumer.offsets.store import OffsetStore, offsets_collection
 from saferetry._consumer.offsets.topic_offsets import TopicOffsets
 from saferetry._health.model import AppReport, PartitionReport, Release, TopicReport
 from saferetry._health.stored import StoredState
-from saferetry._inspection.refusals import find_replaced_logs
 from saferetry._kafka import clients
 from saferetry._kafka.cluster import REQUEST_TIMEOUT, Cluster, ClusterInfo, answered, log_ranges
 from saferetry._kafka.config import KafkaConfig
@@ -118,7 +118,7 @@ class ProgressReader:
         if silent := [str(store) for each, store in stores.items() if each not in logs]:
             self._kafka_errors.append(f"no leader answers for {', '.join(silent)}")
 
-        replaced = find_replaced_logs(config, stores.values(), logs)
+        replaced = _find_replaced_logs(config, stores.values(), logs)
         ages = _ages_of_next_messages(config, stores, logs)
         missing = {
             each: missing_offset(offsets, stores[each], each, config.offset_reset)
@@ -167,3 +167,38 @@ def _ages_of_next_messages(
         for partition, message in read_first_messages(config, starts).items()
         if (milliseconds := message.timestamp()[1]) > 0
     }
+
+
+def _find_replaced_logs(
+    config: KafkaConfig, stores: Iterable[OffsetStore], logs: Mapping[TopicPartition, range]
+) -> dict[TopicPartition, Refusal]:
+    """Read each partition's last processed message again, and return those that are another.
+
+    Raises:
+        KafkaException: A partition cannot be read.
+    """
+    checked = {}
+    for store in stores:
+        offset = _last_processed_offset(store)
+        start = TopicPartition(store.topic, store.partition, offset)
+        if store.refusal is None and offset in logs.get(start, ()):
+            checked[start] = store
+    messages = read_first_messages(config, list(checked))
+    return {
+        partition: Refusal()
+        for partition, message in messages.items()
+        if _is_replacement(message, checked[partition])
+    }
+
+
+def _last_processed_offset(store: OffsetStore) -> int:
+    """Return the offset of a message that could be recognized, or -1 if there is none."""
+    if store.loaded_landmark is not None:
+        return store.loaded_landmark.offset
+    return -1 if store.loaded_position.epoch is None else store.loaded_position.offset - 1
+
+
+def _is_replacement(message: Message, store: OffsetStore) -> bool:
+    landmark = store.loaded_landmark
+    is_replaced = landmark is not None and landmark.is_replaced_by(message)
+    return is_replaced or store.loaded_position.is_contradicted_by(message)

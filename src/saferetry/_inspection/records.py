@@ -2,16 +2,23 @@
 
 A missing record proves nothing: it may have expired, and `App.run` keeps offsets instead. So no
 answer here says that a key was never processed.
+
+A stored key is text, so 7 and "7" are one key. A composite key is a JSON array of such texts.
 """
 
 from __future__ import annotations
 
 import datetime as dt
 import inspect
+import itertools
+import json
+import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import StrEnum
 from functools import partial
+from uuid import UUID
 
 from bson import MaxKey, MinKey
 from pymongo.read_concern import ReadConcern
@@ -28,11 +35,15 @@ from saferetry._driver.types import AnyCollection, Document
 from saferetry._idempotency.store import COLLECTION, CREATED_FIELD
 from saferetry._identity.call import COPY_FIELD, DELIVERY_FIELD
 from saferetry._identity.keys import composite_key
-from saferetry._inspection.typed_keys import keys_in, parts_of, spellings_of
 from saferetry._kafka.origins import parse_origin
 from saferetry._registry import Registry
 from saferetry._retry.client_state import state_of
 from saferetry._values.serialization import VERBATIM_CODEC
+
+_MAX_SPELLINGS = 64
+# As Python and mongosh print them.
+_WRAPPED = re.compile(r"""(?:ObjectId|UUID)\(['"](.*)['"]\)""")
+_OBJECT_ID = re.compile(r"[0-9a-fA-F]{24}")
 
 
 class KeyState(StrEnum):
@@ -146,7 +157,7 @@ class RecordFinder:
         """
         names = yield from self._names()
         paths = None if self._handler is None else self._handler.key_rule.composite_paths
-        keys = keys_in(words, paths)
+        keys = _keys_in(words, paths)
         if paths is None and len(keys) > 1:  # a key function may return a tuple
             joint = yield from self._answer(names, composite_key(words))
             if joint.records or joint.declined:
@@ -205,7 +216,7 @@ class RecordFinder:
         collection = self._collection(self._database, COLLECTION)
         records: list[StoredRecord] = []
         declined: list[StoredRecord] = []
-        for spelling in spellings_of(key):
+        for spelling in _spellings_of(key):
             ids = [{"app": self._app, "handler": name, "key": spelling} for name in names]
             records = yield from _find(collection, {"_id": {"$in": ids}})
             ranges = [{"$gt": each, "$lt": {**each, DELIVERY_FIELD: MaxKey()}} for each in ids]
@@ -349,5 +360,56 @@ def _may_be_method(function: object) -> bool:
 
 def _marker_keys_for(key: str) -> list[object]:
     """Return the keys of release 0.1 that correspond to a typed one: texts and positions."""
-    position = parse_origin("/".join(parts_of(key) or [key]))
-    return [*spellings_of(key), *([tuple(position)] if position else [])]
+    position = parse_origin("/".join(_parts_of(key) or [key]))
+    return [*_spellings_of(key), *([tuple(position)] if position else [])]
+
+
+def _keys_in(words: Sequence[str], paths: Sequence[str] | None) -> list[str]:
+    """Return the keys that a command's arguments name.
+
+    Args:
+        words: a key each, or else the parts of one composite key.
+        paths: the handler's `key=`, if that is a tuple.
+
+    Raises:
+        ConfigurationError: the handler cannot have such keys.
+    """
+    for word in words:
+        require(word, "a key cannot be empty")
+        require(not re.search("[\ud800-\udfff]", word), "give a key that is not UTF-8 as hex")
+    if paths is None or all(len(_parts_of(word) or ()) == len(paths) for word in words):
+        return list(dict.fromkeys(words))
+    require(
+        len(words) == len(paths),
+        f"this handler's key has {len(paths)} parts ({', '.join(paths)}): give one argument for "
+        "each part, or each key as a JSON array",
+    )
+    return [composite_key(words)]
+
+
+def _spellings_of(key: str) -> list[str]:
+    """Return the stored keys that a typed one may mean, the most literal first."""
+    spellings = [key]
+    if parts := _parts_of(key):
+        combinations = itertools.product(*map(_spellings_of, parts))
+        spellings += map(composite_key, itertools.islice(combinations, _MAX_SPELLINGS))
+    wrapped = _WRAPPED.fullmatch(key)
+    bare = wrapped[1] if wrapped else key
+    if _OBJECT_ID.fullmatch(bare):
+        spellings.append(bare.lower())
+    with suppress(ValueError):
+        spellings.append(str(UUID(bare)))
+    return list(dict.fromkeys(spellings))
+
+
+def _parts_of(key: str) -> list[str] | None:
+    """Return the parts of a key that is written as a JSON array, or else None."""
+    try:
+        parts = json.loads(key)
+        if isinstance(parts, list) and parts:
+            texts = [each if isinstance(each, str) else json.dumps(each) for each in parts]
+            "".join(texts).encode()  # JSON can spell a lone surrogate, which no key contains
+            return texts
+    except (ValueError, RecursionError):
+        pass
+    return None

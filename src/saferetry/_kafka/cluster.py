@@ -24,7 +24,7 @@ from confluent_kafka.admin import AdminClient
 
 from saferetry._kafka import clients
 from saferetry._kafka.closing import CLOSE_TIMEOUT, close_admin, close_aside
-from saferetry._kafka.config import has_login
+from saferetry._kafka.config import KafkaConfig, has_login
 from saferetry._kafka.errors import is_broker_unavailable, is_transient_kafka_error
 from saferetry._kafka.logins import is_rejection
 from saferetry.errors import ConfigurationError, SafeRetryError
@@ -226,6 +226,18 @@ def log_ranges(consumer: Consumer, partitions: list[TopicPartition]) -> dict[Top
     starts = look_up(OFFSET_BEGINNING)
     ends = look_up(OFFSET_END)
     return {each: range(starts[each], ends[each]) for each in starts if each in ends}
+
+
+def log_starts(
+    config: KafkaConfig, partitions: Iterable[tuple[str, int]]
+) -> dict[tuple[str, int], int]:
+    """Return the first retained offset of each topic and partition for which Kafka answers."""
+    try:
+        with closing(clients.watermark_reader(config)) as consumer:
+            logs = log_ranges(consumer, [TopicPartition(*each) for each in partitions])
+    except (KafkaException, SafeRetryError):
+        return {}
+    return {(each.topic, each.partition): log.start for each, log in logs.items()}
 
 
 def answered(results: list[TopicPartition]) -> list[TopicPartition]:

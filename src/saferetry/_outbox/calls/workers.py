@@ -1,16 +1,18 @@
-"""The loops that claim and run after-commit calls."""
+"""Claiming and running after-commit calls. Claims need no leader, and only the server's clock."""
 
 from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import Context
 from typing import TypeVar
 
 from bson.errors import BSONError
+from pymongo import ReturnDocument
 from pymongo.errors import PyMongoError
+from pymongo.results import DeleteResult
 
 from saferetry import events
 from saferetry._base import backoff, clock
@@ -21,9 +23,8 @@ from saferetry._base.steps import Steps, run
 from saferetry._base.unlogged import unlogged
 from saferetry._driver.types import Document
 from saferetry._outbox.calls.functions import AfterCommitFunction
-from saferetry._outbox.calls.queue import CallQueue
 from saferetry._outbox.calls.turns import Turns
-from saferetry._outbox.store import COLLECTION, OutboxStore
+from saferetry._outbox.store import COLLECTION, IS_WAITING_CALL, OutboxStore
 from saferetry._runtime.background import in_background
 from saferetry._runtime.blocking import StepRunner
 from saferetry._runtime.retrying import StoppedError, retry
@@ -38,6 +39,65 @@ _HANG_TIMEOUT = 300.0  # beyond the longest lease, without any worker asking for
 _QUEUE_ERRORS = (PyMongoError, BSONError)
 
 _log = logging.getLogger("saferetry")
+
+
+class CallQueue:
+    """The stored calls of these functions. Others wait for a process that knows them."""
+
+    def __init__(self, store: OutboxStore, functions: Iterable[AfterCommitFunction]) -> None:
+        self._collection = store.collection
+        by_name = {function.name: function for function in functions}
+        lease = _milliseconds_by_name({name: each.lease for name, each in by_name.items()})
+        retry_for = _milliseconds_by_name({name: each.retry_for for name, each in by_name.items()})
+        has_expired = {"$gt": ["$$NOW", {"$add": ["$first", retry_for]}]}
+        self._is_due = {
+            "app": store.app,
+            **IS_WAITING_CALL,
+            "$expr": {"$lte": ["$due", "$$NOW"]},
+        }
+        self._claim_or_park: list[Document] = [
+            {"$set": {"first": {"$ifNull": ["$first", "$$NOW"]}}},
+            {
+                "$set": {
+                    "attempts": {"$cond": [has_expired, "$attempts", {"$add": ["$attempts", 1]}]},
+                    "due": {"$cond": [has_expired, "$$REMOVE", {"$add": ["$$NOW", lease]}]},
+                    "parked": {"$cond": [has_expired, "$$NOW", "$$REMOVE"]},
+                }
+            },
+        ]
+
+    def claim(self, names: Sequence[str]) -> Steps[Document | None]:
+        """Lease these functions' call that has been due longest, or park it, and return it.
+
+        A call is parked if its time is up. Doing so at the claim also stops one that kills its
+        process. The claim waits for the majority, so a failover cannot roll back the handler of a
+        call that has run.
+        """
+        call: Document | None = yield lambda: self._collection.find_one_and_update(
+            {**self._is_due, "call": {"$in": list(names)}},
+            self._claim_or_park,
+            sort=[("due", 1)],
+            return_document=ReturnDocument.AFTER,
+        )
+        return call
+
+    def complete(self, call: Document) -> Steps[DeleteResult]:
+        """Remove a call that has succeeded."""
+        result: DeleteResult = yield lambda: self._collection.delete_one({"_id": call["_id"]})
+        return result
+
+    def postpone(self, call: Document, error: str, reason: str | None = None) -> Steps[None]:
+        """Schedule a failed call's next attempt, unless it has been claimed or parked since."""
+        seconds = backoff.AFTER_COMMIT_CALL.after(call["attempts"])
+        due = {"$add": ["$$NOW", round(seconds * 1000)]}
+        failure = {
+            "error": {"$literal": error},
+            "reason": "$$REMOVE" if reason is None else {"$literal": reason},
+        }
+        yield lambda: self._collection.update_one(
+            {"_id": call["_id"], "attempts": call["attempts"], **IS_WAITING_CALL},
+            [{"$set": {"due": due, **failure}}],
+        )
 
 
 class CallWorkers:
@@ -209,3 +269,9 @@ class CallWorkers:
         events.emit(
             kind, app=self._store.app, handler=call["call"], seconds=seconds, exc=exc, detail=detail
         )
+
+
+def _milliseconds_by_name(seconds: Mapping[str, float]) -> Document:
+    """Return an expression that selects the duration for a call's function."""
+    position = {"$indexOfArray": [{"$literal": list(seconds)}, "$call"]}
+    return {"$arrayElemAt": [[round(each * 1000) for each in seconds.values()], position]}
