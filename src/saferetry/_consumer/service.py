@@ -210,7 +210,7 @@ class ConsumerService:
     # The workers
 
     def _work(self, consumer: GroupConsumer) -> None:
-        """Process one batch of each partition in turn, until the run stops."""
+        """Process one batch of each partition that the scheduler offers, until the run stops."""
         while (partition := consumer.scheduler.take()) is not None:
             if partition.lock.acquire(blocking=False):  # or else it has been released
                 self._in_flight.add(partition)

@@ -126,7 +126,7 @@ class Fetcher:
 
     @property
     def seconds_unserved(self) -> float:
-        """The time since the end of the last turn at fetching that brought any message."""
+        """The time since the end of the last period of fetching that brought any message."""
         return clock.monotonic() - self._served_at
 
     def unfetched(self) -> float:

@@ -2,7 +2,7 @@
 
 A pause voids whatever librdkafka holds of the partition. Its queue is therefore kept short, and a
 partition is paused only when that queue has just been emptied into the buffers. One fetch can bring
-tens of thousands of messages, so many partitions with a backlog take turns at fetching.
+tens of thousands of messages, so many partitions with a backlog fetch in rotation.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from saferetry._consumer.processing.buffer import BufferPool
 
 _STARTS_AT_A_TIME = 4  # of partitions with a backlog; the broker would always prefer the same ones
 # Handlers that take less than this part of the pool in that many seconds are slow. Their partitions
-# would wait too long for a turn, so each gets a share of the pool, and downloads the rest again.
+# would wait too long to fetch, so each gets a share of the pool, and downloads the rest again.
 _SLOW_USAGE = 0.01
 _SLOW_INTERVAL = 3.0
 

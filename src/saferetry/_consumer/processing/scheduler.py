@@ -18,7 +18,7 @@ _SCAN_INTERVAL = 0.05  # seconds after which the end of a pause, or of the run, 
 
 
 class Scheduler:
-    """Gives each partition that has work to one worker, in turn. Thread-safe.
+    """Gives each partition that has work to one worker, round-robin. Thread-safe.
 
     One idle worker watches the partitions, and the others sleep until it has found some work.
 
@@ -71,7 +71,7 @@ class Scheduler:
             return None
 
     def give_back(self, partition: Partition) -> None:
-        """End a turn. If it was lost while others waited, they get as much time without retries."""
+        """Free a worker. If it lost time while others waited, they get as much without retries."""
         with self._changed:
             now = clock.monotonic()
             # Without a primary no partition could have done better, and all must resume promptly.

@@ -23,7 +23,7 @@ from saferetry._base.steps import Steps, run
 from saferetry._base.unlogged import unlogged
 from saferetry._driver.types import Document
 from saferetry._outbox.calls.functions import AfterCommitFunction
-from saferetry._outbox.calls.turns import Turns
+from saferetry._outbox.calls.scheduler import CallScheduler
 from saferetry._outbox.store import COLLECTION, IS_WAITING_CALL, OutboxStore
 from saferetry._runtime.background import in_background
 from saferetry._runtime.blocking import StepRunner
@@ -128,7 +128,7 @@ class CallWorkers:
         self._stopping = stopping
         self._reporter = reporter
         self._queue = CallQueue(store, functions.values())
-        self._turns = Turns(functions, workers)
+        self._scheduler = CallScheduler(functions, workers)
         self._hang_timeout = _HANG_TIMEOUT + max(each.lease for each in functions.values())
         self._idle_lock = threading.Lock()  # one idle worker polls for all
         self._has_checked_index = False
@@ -158,10 +158,11 @@ class CallWorkers:
         return None
 
     def _claim(self) -> Document | None:
-        if not self._turns.is_reserving:  # a worker in reserve must not hide that the others hang
+        # A worker in reserve must not hide that the others hang.
+        if not self._scheduler.is_reserving:
             self._reporter.heartbeat(self._hang_timeout)
         try:
-            return self._turns.take(self._claim_among)
+            return self._scheduler.take(self._claim_among)
         except _QUEUE_ERRORS:
             self._pause()
             return None
@@ -170,7 +171,7 @@ class CallWorkers:
         return None if self._stopping.is_set() else self._run("claim", self._queue.claim(names))
 
     def _serve(self, call: Document) -> None:
-        """Attempt a claimed call, or announce that it is parked, in its function's turn."""
+        """Attempt a claimed call, or announce that it is parked, in its function's time slice."""
         started = clock.monotonic()
         has_succeeded = False
         try:
@@ -180,7 +181,7 @@ class CallWorkers:
                 has_succeeded = self._attempt(call)
         finally:
             seconds = clock.monotonic() - started
-            self._turns.give_back(call["call"], seconds, has_failed=not has_succeeded)
+            self._scheduler.give_back(call["call"], seconds, has_failed=not has_succeeded)
         self._reporter.heartbeat(self._hang_timeout)
 
     def _attempt(self, call: Document) -> bool:

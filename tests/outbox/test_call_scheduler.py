@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from saferetry._outbox.calls.turns import Turns
+from saferetry._outbox.calls.scheduler import CallScheduler
 from tests.outbox.running import TIMEOUT, committing, pending, running
 from tests.support.driving import done
 from tests.support.service import sync_only
@@ -27,51 +27,51 @@ class Calls:
         return None
 
 
-def serve(turns, calls, seconds, failing=""):
+def serve(scheduler, calls, seconds, failing=""):
     """Work off the calls with one worker, and return their order."""
     order = ""
-    while call := turns.take(calls.claim):
+    while call := scheduler.take(calls.claim):
         name = call["call"]
         order += name
-        turns.give_back(name, seconds[name], has_failed=name in failing)
+        scheduler.give_back(name, seconds[name], has_failed=name in failing)
     return order
 
 
-def occupy(turns, calls):
+def occupy(scheduler, calls):
     """Give a call to a worker that keeps it, and return its function."""
-    call = turns.take(calls.claim)
+    call = scheduler.take(calls.claim)
     return call and call["call"]
 
 
 def test_one_worker_serves_a_healthy_backlog_after_one_timeout_of_each_failing_function():
     calls = Calls("a" * 5 + "b" * 5 + "h" * 200)
-    order = serve(Turns("abh", 1), calls, {"a": 30, "b": 30, "h": 0.05}, failing="ab")
+    order = serve(CallScheduler("abh", 1), calls, {"a": 30, "b": 30, "h": 0.05}, failing="ab")
     assert order.startswith("ab" + "h" * 200)
 
 
 def test_a_slow_function_goes_on_once_the_others_have_had_as_much_time():
-    order = serve(Turns("sh", 1), Calls("ss" + "h" * 9), {"s": 3.5, "h": 1})
+    order = serve(CallScheduler("sh", 1), Calls("ss" + "h" * 9), {"s": 3.5, "h": 1})
     assert order == "shhhhshhhhh"
 
 
-def test_a_quick_failure_ends_a_turn():
-    assert serve(Turns("fh", 1), Calls("fffh"), {"f": 0, "h": 0}, failing="f") == "fhff"
+def test_a_quick_failure_ends_a_time_slice():
+    assert serve(CallScheduler("fh", 1), Calls("fffh"), {"f": 0, "h": 0}, failing="f") == "fhff"
 
 
 def test_a_function_saves_up_no_time_while_it_has_no_calls():
-    turns = Turns("fh", 1)
-    serve(turns, Calls("h" * 1_000), {"h": 1})
-    assert serve(turns, Calls("fffh"), {"f": 30, "h": 1}, failing="f") == "fhff"
+    scheduler = CallScheduler("fh", 1)
+    serve(scheduler, Calls("h" * 1_000), {"h": 1})
+    assert serve(scheduler, Calls("fffh"), {"f": 30, "h": 1}, failing="f") == "fhff"
 
 
-def test_turns_add_few_queries_and_none_to_an_idle_poll():
-    turns = Turns("abc", 1)
+def test_time_slices_add_few_queries_and_none_to_an_idle_poll():
+    scheduler = CallScheduler("abc", 1)
     busy = Calls("a" * 1_000)
-    serve(turns, busy, {"a": 0.01})
+    serve(scheduler, busy, {"a": 0.01})
     assert busy.queries < 1_150
-    serve(turns, Calls("abc"), dict.fromkeys("abc", 5))
+    serve(scheduler, Calls("abc"), dict.fromkeys("abc", 5))
     idle = Calls("")
-    assert (turns.take(idle.claim), idle.queries) == (None, 1)
+    assert (scheduler.take(idle.claim), idle.queries) == (None, 1)
 
 
 @pytest.mark.parametrize(
@@ -87,22 +87,22 @@ def test_turns_add_few_queries_and_none_to_an_idle_poll():
 def test_the_last_free_worker_is_kept_for_functions_without_a_running_call(
     functions, due, running_calls
 ):
-    turns, calls = Turns(functions, 3), Calls(due)
-    assert [occupy(turns, calls) for _ in range(3)] == running_calls
+    scheduler, calls = CallScheduler(functions, 3), Calls(due)
+    assert [occupy(scheduler, calls) for _ in range(3)] == running_calls
 
 
 def test_workers_that_claim_at_once_do_not_all_take_one_function():
-    turns, calls = Turns("ah", 2), Calls("aa")
+    scheduler, calls = CallScheduler("ah", 2), Calls("aa")
     second = []
 
     def claim_beside_the_second_worker(names):
-        second.append(pool.submit(occupy, turns, calls))
+        second.append(pool.submit(occupy, scheduler, calls))
         with pytest.raises(TimeoutError):
             second[0].result(0.1)
         return calls.claim(names)
 
     with ThreadPoolExecutor(1) as pool:
-        assert turns.take(claim_beside_the_second_worker) == {"call": "a"}
+        assert scheduler.take(claim_beside_the_second_worker) == {"call": "a"}
     assert second[0].result() is None
 
 

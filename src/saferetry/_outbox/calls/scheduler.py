@@ -2,7 +2,7 @@
 
 Functions share the workers by time, not by the number of calls: after an attempt of 30 seconds,
 each other function may work for as long before that one goes on. And the last free worker is kept
-for the functions that have no call running, because no turn ends a call that hangs.
+for the functions that have no call running, because nothing ends a call that hangs.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterable, Sequence
 from saferetry._driver.types import Document
 
 # The seconds of work after which a function makes way. Asking the others costs a query.
-_TURN = 0.1
+_TIME_SLICE = 0.1
 
 
-class Turns:
+class CallScheduler:
     """Shares one process's workers between an app's functions. Thread-safe.
 
     Args:
@@ -39,7 +39,7 @@ class Turns:
             return len(self._admitted()) < len(self._lead)
 
     def take(self, claim: Callable[[Sequence[str]], Document | None]) -> Document | None:
-        """Claim the call whose turn it is, if any. Pass its function to `give_back` afterwards.
+        """Claim the next call, if any. Pass its function to `give_back` afterwards.
 
         Args:
             claim: leases a due call of one of these functions, or returns None.
@@ -64,10 +64,10 @@ class Turns:
         return call
 
     def give_back(self, name: str, seconds: float, *, has_failed: bool) -> None:
-        """Free the worker that a function has held for so long. A failure ends its turn."""
+        """Free the worker that a function has held for so long. A failure ends its time slice."""
         with self._changed:
             self._running[name] -= 1
-            self._lead[name] += max(seconds, _TURN) if has_failed else seconds
+            self._lead[name] += max(seconds, _TIME_SLICE) if has_failed else seconds
             self._changed.notify_all()
 
     def _can_choose(self) -> bool:
@@ -81,8 +81,8 @@ class Turns:
         return idle if is_last and idle else list(self._lead)
 
     def _in_order(self, names: Sequence[str]) -> list[list[str]]:
-        """Group the functions: all whose turn is not over, then each other by its lead."""
-        level = [name for name in names if self._lead[name] < _TURN]
+        """Group the functions: all whose time slice is not over, then each other by its lead."""
+        level = [name for name in names if self._lead[name] < _TIME_SLICE]
         ahead = sorted((name for name in names if name not in level), key=self._lead.__getitem__)
         return [group for group in (level, *([name] for name in ahead)) if group]
 
@@ -90,6 +90,6 @@ class Turns:
         """Forget a lead that holds up nobody, so that no function saves up idle time."""
         with self._changed:
             lead = min(self._lead[name] for name in names)
-            if lead >= _TURN:
+            if lead >= _TIME_SLICE:
                 for name in self._lead if has_call else names:
                     self._lead[name] = max(0.0, self._lead[name] - lead)
