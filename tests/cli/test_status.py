@@ -282,7 +282,12 @@ def test_the_outbox_of_an_async_app_without_topics(is_held, shop, async_client, 
     assert [report["outbox"][kind] for kind in ("messages", "calls", "parked")] == [2, 2, 1]
     assert report["outbox"]["held"] == (1 if is_held else 0)
     summary = "Outbox: messages 2 (1 held)," if is_held else "Outbox: messages 2,"
-    assert summary in run_cli("status", REFERENCE).stdout
+    text = run_cli("status", REFERENCE).stdout
+    assert summary in text
+    assert ("A held message was sent" in text) == is_held
+    overdue = report["problems"]["messages_overdue"]
+    assert ("1 held message, which Kafka has accepted" in overdue["summary"]) == is_held
+    assert ("Restore its leader" in overdue["remedies"][0]["advice"]) == is_held
     assert list(report["problems"]) == [
         "blocked_topic",
         "messages_overdue",

@@ -145,6 +145,8 @@ def _print(report: AppReport, problems: Sequence[Problem], target: _Target) -> N
         f"Outbox: messages {messages}, calls {backlog['calls']}, "
         f"parked calls {backlog['parked']}{oldest}"
     )
+    if held:
+        output.say("A held message was sent, and stays until consumers can see it.", indent=2)
     for problem in problems:
         _print_problem(problem, target)
     if not problems:

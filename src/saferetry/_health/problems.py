@@ -43,8 +43,14 @@ _REMEDIES_FOR_BLOCKED_TOPICS = {
     "_MSG_TIMED_OUT": "Restore the leaders and replicas of the topic's partitions.",
 }
 _REMEDY_FOR_HELD_MESSAGES = (
-    "The relay's log names the partition. Restore its leader, or end the open transaction of "
-    "another producer. Leave the relay's own transactions to the relay."
+    "The relay's log names the partition that a held message waits for. Restore its leader, or end "
+    "another producer's open transaction there. Never abort the relay's own transactions, and do "
+    "not delete a held message: the relay may have to send it again."
+)
+_REMEDY_FOR_KAFKA = (
+    "Check that this command has the workers' Kafka settings, that the brokers can be reached "
+    "from here, and that the topics exist. Until then, lag and lost dead letters may not show. "
+    "The stored offsets and the outbox come from MongoDB."
 )
 
 
@@ -90,8 +96,8 @@ _RUN = Command("run", needs_kafka=True)
 def problems_in(report: AppReport) -> Iterator[Problem]:
     """Yield what needs an operator. What could not be read counts too; lag alone does not."""
     for error in report.kafka_errors:
-        remedy = Remedy("Check the brokers, the topics, and this command's Kafka settings.")
-        yield Problem("kafka_unknown", f"Kafka's state is incomplete: {error}.", [remedy])
+        summary = f"This report lacks information from Kafka: {error}."
+        yield Problem("kafka_unknown", summary, [Remedy(_REMEDY_FOR_KAFKA)])
     yield from _server_problems(report)
     yield from consumer_problems(report)
     yield from outbox_problems(report)
@@ -319,14 +325,19 @@ def _message_problems(outbox: OutboxReport) -> Iterator[Problem]:
                 f"{topic.head_id} in {COLLECTION}."
             )
             yield Problem(
-                "blocked_topic", f"Kafka holds up {waiting}: {topic.error}.", [Remedy(advice)]
+                "blocked_topic",
+                f"The relay cannot send {waiting}: {topic.error}.",
+                [Remedy(advice)],
             )
         elif topic.oldest > _OVERDUE:
             text = f"The outbox has {waiting}, the oldest for {topic.oldest:.0f} s."
             remedies = [Remedy("Check that a worker runs and reaches Kafka. To start one:", _RUN)]
             if topic.held:
-                text += f" It holds {topic.held} of them until Kafka shows them to readers."
-                remedies.append(Remedy(_REMEDY_FOR_HELD_MESSAGES))
+                text += (
+                    f" That includes {_count(topic.held, 'held message')}, which Kafka has "
+                    "accepted, but which consumers may not see yet."
+                )
+                remedies.insert(0, Remedy(_REMEDY_FOR_HELD_MESSAGES))
             yield Problem("messages_overdue", text, remedies)
 
 
