@@ -32,8 +32,6 @@ class RedriveState(StrEnum):
     # Nothing proves that its latest delivery has failed.
     UNVERIFIED = "unverified"
     DISCARDED = "discarded"
-    # It would be waiting, but the dead-letter topic no longer has its letter.
-    LOST = "lost"
 
 
 class WaitingMessage(NamedTuple):
