@@ -13,7 +13,7 @@ from saferetry import events
 from saferetry._base import clock
 from saferetry._base.unlogged import unlogged
 
-_WARNING_INTERVAL = 60.0  # seconds between the warnings about one problem
+_WARNING_INTERVAL = 60.0  # seconds between the warnings about one problem, so that it floods no log
 
 _log = logging.getLogger("saferetry")
 _recovery_lock = threading.Lock()

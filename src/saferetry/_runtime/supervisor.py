@@ -22,7 +22,7 @@ from saferetry._runtime.retrying import StoppedError
 # All durations are in seconds.
 _STOP_POLL_INTERVAL = 0.05
 SHUTDOWN_POLL_INTERVAL = 0.01
-_MAX_CLOSING_TIME = 3.0
+_MAX_CLOSING_TIME = 3.0  # ample if the servers answer; the rest of the timeout is for handlers
 _BRIEF_WAIT = 1.0
 _REPEATED_SIGNAL_TIME = 0.5  # a launcher passes on the Ctrl-C that the terminal has sent already
 

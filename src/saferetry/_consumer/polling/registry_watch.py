@@ -17,7 +17,7 @@ from saferetry._base import clock, schema_registry
 from saferetry._driver.backend import event_loop_of, is_async
 from saferetry._driver.types import AnyClient
 
-_MAX_PATIENCE = 5.0  # seconds
+_MAX_PATIENCE = 5.0  # seconds; a healthy registry answers in far less
 _LOOKS_PER_PATIENCE = 5
 
 

@@ -38,7 +38,7 @@ from saferetry._runtime.status import PartitionStatus
 # All durations are in seconds.
 _FLUSH_INTERVAL = 1.0  # between offset updates while handlers touch no data
 _IDLE_CHECK_INTERVAL = 60.0  # between checks of an idle partition's stored offset
-_PAUSE_WARNING_INTERVAL = 60.0  # between reports of a paused partition
+_PAUSE_WARNING_INTERVAL = 60.0  # between reports of a paused partition, so that alerts keep firing
 
 _log = logging.getLogger("saferetry")
 

@@ -34,7 +34,7 @@ from saferetry._outbox.store import OutboxStore
 
 COLLECTION = own_collections.RELAY.name
 
-_DURATION_MS = 10_000
+_DURATION_MS = 10_000  # outlasts a few missed renewals; a standby waits this long after a crash
 _RENEWAL_INTERVAL = 2.0  # seconds
 
 
