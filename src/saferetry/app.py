@@ -56,6 +56,8 @@ _DEFAULT_BATCH_SIZE = 500
 class App:
     """A service whose handlers take effect in MongoDB exactly once for each idempotency key.
 
+    For the exceptions, see "Known problems" in the manual.
+
     Args:
         name: the service's name. It is part of every idempotency record's `_id`, so a renamed app
             repeats completed work.
@@ -135,14 +137,19 @@ class App:
 
         All its operations on the app's client form one transaction, which also stores the result.
         The function may run several times until that commits. Later calls with the same key get
-        the stored result. A call that wrote nothing and returned None is not recorded.
+        the stored result, until its record expires after `Settings.keep_days`.
+
+        A call that changed nothing, did not use the outbox and returned None leaves its key unused.
+        But if it was given a Kafka message and has read data, a redelivery of that message is
+        skipped, while another message with the same `key` still runs. With a message, even a write
+        that matched nothing uses up the key.
 
         Without `key`, the function takes a Kafka message or the batch of one poll. Of a batch it
         gets only the messages that have not taken effect, and is not called if there are none.
-        Its result is then not stored, and `on_failure` gets each failing message by itself.
+        A batch's result is not stored, and `on_failure` gets each failing message by itself.
         A batch is not split if another argument may hold data of its messages: a partial redelivery
-        then raises `KeyReusedError`, and a failure bypasses `on_failure`. A compared number is
-        taken for a constant, so compute totals inside the function.
+        can then raise `KeyReusedError`, and a failure bypasses `on_failure`. A number that `same`
+        compares is passed whole to each part, so compute totals inside the function.
 
         Args:
             *function: must be empty; it catches a decorator without parentheses.
@@ -331,7 +338,8 @@ class App:
     ) -> None:
         """Send a Kafka message if the running handler commits. It does no I/O and is not awaited.
 
-        The message is stored in the handler's transaction, and `run` relays it.
+        The message is stored in the handler's transaction, and `run` relays it. After some
+        failures it arrives twice; see "Repeated and lost messages" in the manual.
 
         In JSON, a Pydantic model is written by its serializer, with aliases, and must read back
         equal. Elsewhere, dates, times, `Decimal` and `UUID` become strings, an enum its value and
@@ -341,7 +349,8 @@ class App:
             topic: the topic's name.
             value: a Pydantic model, a dataclass or a dict, which is sent as JSON; bytes; a string,
                 which is sent as UTF-8; or None for a tombstone.
-            key: messages of one topic and key keep their order.
+            key: messages of one topic and non-empty key keep their order, except between
+                concurrent transactions that write no common document.
             headers: a mapping or pairs. The header `saferetry-id` is added.
 
         Raises:
@@ -374,7 +383,8 @@ class App:
         """Decorate a function whose calls take place only once the calling handler has committed.
 
         A call is stored in the handler's transaction and returns None. `run` makes it at least
-        once. A parameter `idempotency_key` gets a string that is the same in each attempt.
+        once, and parks it if it keeps failing. A parameter `idempotency_key` gets a string that is
+        the same in each attempt.
 
         Args:
             function: the function, if the decorator has no parentheses.
@@ -433,13 +443,18 @@ class App:
                 `enable.partition.eof` and `partition.assignment.strategy`. Without `kafka`, only
                 after-commit calls run.
             workers: how many partitions, and how many after-commit calls, are processed at a time.
-            shutdown_timeout: the seconds from a stop until `run` returns at the latest. In that
-                time it finishes the work in flight, drains the outbox and leaves the consumer
-                group. What does not finish is aborted, and named in a warning.
+            shutdown_timeout: the seconds from a stop until `run` returns, unless a thread is stuck
+                in a C library and holds the GIL; see "A worker that hangs" in the manual. In that
+                time it finishes the work in flight, delivers what it can of the outbox and leaves
+                the consumer group. What does not finish is named in a warning, and repeated by the
+                next run. A sync handler cannot be interrupted, but its transaction is aborted.
+                With `transaction=False`, its writes go on until it returns or the process exits.
 
         Raises:
             ConfigurationError: the app or the configuration is invalid.
             SafeRetryError: the consumer cannot continue. The message gives the offset and remedy.
+            Exception: a handler's own, if its topic has neither `dead_letters` nor `on_failure`;
+                one that `on_failure` raises; or an error of MongoDB that needs an operator.
         """
         kafka = conceal_run_argument(kafka)
         with (
