@@ -43,6 +43,10 @@ def outside_transaction() -> AbstractContextManager[None]:
     not see the handler's writes. The handler's deadline still applies. Use a plain `with` in sync
     and async code alike, and do not `yield` inside it. Outside a handler it does nothing.
 
+    A handler that is called in the block commits by itself, and only such a handler may use the
+    outbox there. A cursor stays wherever it first fetched. A session whose transaction is already
+    open, as in Django's `atomic`, stays in the handler's transaction.
+
     Example:
         with saferetry.outside_transaction():
             db.audit.insert_one({"order": order, "event": "attempted"})
