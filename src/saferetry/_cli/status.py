@@ -72,7 +72,7 @@ def status(
     - Missing offsets: `no_offsets`, `offset_missing`, `offset_required`.
     - A changed log: `log_truncated`, `messages_deleted`, `other_cluster`.
     - Consumed messages: `message_stuck`, `failure_streak`, `dead_letters`, `lost_letters`.
-    - Published messages: `blocked_topic`, `messages_overdue`.
+    - Published messages: `blocked_topic`, `messages_overdue` (after a minute).
     - After-commit calls: `calls_failing`, `calls_overdue`, `parked_calls`.
     - Work that this release cannot process: `unknown_calls`, `unknown_letters`, `other_app`.
     """

@@ -43,7 +43,7 @@ _REMEDIES_FOR_BLOCKED_TOPICS = {
     "_MSG_TIMED_OUT": "Restore the leaders and replicas of the topic's partitions.",
 }
 _REMEDY_FOR_HELD_MESSAGES = (
-    "The relay's log names the partition that a held message waits for. Restore its leader, or end "
+    "The worker's log names the partition that holds up a message. Restore its leader, or end "
     "another producer's open transaction there. Never abort the relay's own transactions, and do "
     "not delete a held message: the relay may have to send it again."
 )
@@ -319,7 +319,7 @@ def _message_problems(outbox: OutboxReport) -> Iterator[Problem]:
     for topic in outbox.topics:
         waiting = f"{_count(topic.count, 'message')} for {topic.name}"
         if topic.error is not None:
-            advice = _REMEDIES_FOR_BLOCKED_TOPICS.get(topic.error, "Read the relay's log.")
+            advice = _REMEDIES_FOR_BLOCKED_TOPICS.get(topic.error, "Read the worker's log.")
             advice += (
                 " The relay keeps trying. The first message is the document "
                 f"{topic.head_id} in {COLLECTION}."

@@ -44,7 +44,7 @@ _REFUSAL = (
     "failed here less than a minute ago and may have taken effect in part or whole. Check what "
     "that write changed. If this one is new work, or may run twice, send it inside "
     "`with saferetry.repeatable():`. To make it safe to retry, decorate the function with "
-    "@app.once(): it takes a message or a polled list of messages, and makes each take effect once."
+    "@app.once(key=...), or with @app.once() if it takes a Kafka message or a list of them."
 )
 
 
