@@ -136,6 +136,10 @@ LOOPS = {
     "An `$inc` that changes a field of its filter": [
         update(lambda: {**INCREMENT, "$push": {"log": 8}}, lambda: {"log": {"$ne": 7}})
     ],
+    "A pipeline that adds to a field inside": [
+        update(lambda: [{"$set": {"n": {"$cond": ["$closed", "$n", {"$add": ["$n", 1]}]}}}]),
+        update(lambda: [{"$set": {"n": {"$min": [1_000, {"$add": ["$n", 1]}]}}}]),
+    ],
     "A single-document method": [lambda c: c.update_one({"_id": 1}, INCREMENT)],
     "An aggregation with `$merge`": [merge([{"$set": {"n": {"$add": ["$n", "$$new.n"]}}}])],
 }
