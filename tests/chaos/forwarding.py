@@ -51,6 +51,7 @@ class Forwarding(Numbering):
         self._broker = kafka
         self._topic = f"{self.name}.out"
         self._reached = Counter[int]()
+        self._outputs = Counter[int]()
         self.may_repeat: set[tuple[int, int]] = set()
         config = {"min.insync.replicas": "1"}
         kafka.create_topic(self._topic, _OUTPUT_PARTITIONS, config, _OUTPUT_REPLICAS)
@@ -60,10 +61,16 @@ class Forwarding(Numbering):
     def progress(self) -> Counter[int]:
         for message in self._reader.consume(10_000, 0):
             if message.error() is None:
+                self._outputs[message.partition()] += 1
                 effect = json.loads(message.value())
                 self._reached |= {effect["partition"]: effect["offset"] + 1}
         # The control's messages can be ahead of their commits.
         return self._reached & super().progress()
+
+    def busiest_output(self) -> int:
+        """Return the output partition with the most messages. The few keys leave one empty."""
+        [(partition, _)] = self._outputs.copy().most_common(1)
+        return partition
 
     def verify(self, produced: Counter[int], isolation: str = "read_committed") -> OutputDamage:
         messages = read_to_end(self._broker, self._topic, isolation)

@@ -44,9 +44,10 @@ def crash_all_brokers(cluster: KraftCluster, run: Harness) -> str:
 def lose_last_replica(cluster: KraftCluster, run: Harness) -> str:
     """Kill an output partition's follower and then its leader, and start the follower first."""
     topic = f"{run.workload.name}.out"
+    number = run.workload.busiest_output()
 
     def describe():
-        return run.kafka.admin.list_topics(topic, _TIMEOUT).topics[topic].partitions[0]
+        return run.kafka.admin.list_topics(topic, _TIMEOUT).topics[topic].partitions[number]
 
     partition = describe()
     leader = cluster.nodes[partition.leader]
