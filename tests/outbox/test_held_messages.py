@@ -82,7 +82,7 @@ def test_the_doctor_counts_held_messages_and_says_what_to_do(shop, publisher, mo
     findings = examine(mongod.uri.replace("/?", f"/{shop.db.name}?"))
     [advice] = [each.change for each in findings if each.topic == "outbox"]
     assert "2 messages" in advice
-    assert "It holds 1 of them" in advice
+    assert "That includes 1 held message" in advice
     assert "open transaction" in advice
 
 
