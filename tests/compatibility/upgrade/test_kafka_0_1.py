@@ -42,7 +42,14 @@ def consume(library, shop, handle, config=(), **options):
     elif library == "kafka-python":
         from kafka import KafkaConsumer  # noqa: PLC0415 - its import warns
 
-        saferetry.kafka.run(KafkaConsumer(**settings), handle, **options)
+        class InformedConsumer(KafkaConsumer):
+            """If its join outruns the metadata, kafka-python 3.0 can stay without partitions."""
+
+            def subscribe(self, *args, **kwargs):
+                super().subscribe(*args, **kwargs)
+                self.topics()
+
+        saferetry.kafka.run(InformedConsumer(**settings), handle, **options)
     else:
         dotted = {name.replace("_", "."): value for name, value in settings.items()}
         saferetry.kafka.run(Consumer(dotted), handle, **options)
