@@ -16,7 +16,7 @@ from saferetry import App, AsyncMongoClient, MongoClient, Settings
 from saferetry.errors import ConfigurationError, ConnectionFailure, ServerSelectionTimeoutError
 from saferetry.kafka import PollBudget
 from saferetry.testing import MockClient
-from tests.support import Mongod, Proxy, eventually
+from tests.support import Mongod, Proxy, eventually, random_name
 from tests.support.driving import api, done
 from tests.test_docs import ROOT
 
@@ -93,8 +93,8 @@ def test_foreign_client_is_told_what_replaces_it(use, create, advice):
 
 def test_standalone_server_leads_to_the_page_with_the_compose_file(standalone, caplog):
     with MongoClient(standalone.uri) as client:
-        app = App("shop", client, database="shop")
-        with pytest.raises(ConfigurationError) as refusal:
+        app = App(random_name("shop"), client, database="shop")
+        with pytest.raises(ConfigurationError, match="standalone") as refusal:
             app.once(key="order")(lambda order: None)("order-1")
     warning = caplog.messages[0]
     assert warning.startswith(f"127.0.0.1:{standalone.port} is a standalone server")
