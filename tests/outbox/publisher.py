@@ -8,11 +8,28 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from confluent_kafka import Producer
+
 from tests.support import eventually
 from tests.support.shop import Shop
 from tests.support.topic_reader import read_to_end
 
 TIMEOUT = 90.0  # seconds
+
+
+@contextmanager
+def open_transaction(kafka, topic):
+    """Keep readers of partition 0 waiting for another producer, which then aborts."""
+    settings = {"transactional.id": topic, "transaction.timeout.ms": 300_000, "log_level": 0}
+    with Producer({"bootstrap.servers": kafka.address, **settings}) as producer:
+        producer.init_transactions(TIMEOUT)
+        producer.begin_transaction()
+        producer.produce(topic, "foreign", "foreign", partition=0)
+        assert producer.flush(TIMEOUT) == 0
+        try:
+            yield
+        finally:
+            producer.abort_transaction(TIMEOUT)
 
 
 class Publisher:

@@ -1,11 +1,9 @@
 """Behind another producer's open transaction, messages are held, counted and sent only once."""
 
 import threading
-from contextlib import contextmanager
 
 import pytest
 from bson import Timestamp
-from confluent_kafka import Producer
 from pymongo import WriteConcern, monitoring
 
 import saferetry
@@ -16,7 +14,7 @@ from saferetry._outbox.relay.producer import TransactionalProducer
 from saferetry._outbox.relay.reader import Reader
 from saferetry._outbox.report import report_on
 from saferetry._registry import registry_of
-from tests.outbox.publisher import TIMEOUT, Publisher
+from tests.outbox.publisher import TIMEOUT, Publisher, open_transaction
 from tests.support import eventually
 from tests.support.clock import shorten_backoff
 from tests.support.topic_reader import read_to_end
@@ -30,21 +28,6 @@ QUICK_STOP = {"shutdown_timeout": 6}
 def publisher(shop, monkeypatch):
     shorten_backoff(monkeypatch, 0.1, "RELAY")
     return Publisher(shop)
-
-
-@contextmanager
-def open_transaction(kafka, topic):
-    """Keep readers of partition 0 waiting for another producer, which then aborts."""
-    settings = {"transactional.id": topic, "transaction.timeout.ms": 300_000, "log_level": 0}
-    with Producer({"bootstrap.servers": kafka.address, **settings}) as producer:
-        producer.init_transactions(TIMEOUT)
-        producer.begin_transaction()
-        producer.produce(topic, "foreign", "foreign", partition=0)
-        assert producer.flush(TIMEOUT) == 0
-        try:
-            yield
-        finally:
-            producer.abort_transaction(TIMEOUT)
 
 
 def test_held_messages_are_counted_and_hold_up_no_other_partition(open_shop):

@@ -1,12 +1,13 @@
 """The lease that elects one relay for each app, in the collection `saferetry_relay`.
 
     {_id: <app>, kafka_id: <transactional ID and group>, owner: <random>, until: <server time>,
-     term: <number>, batch: {topic, topics, receipt, ids, later_ids, doubted}}
+     term: <number>, batch: {topic, topics, receipt, ids, later_ids, doubted, cluster}}
 
 `batch` describes the last Kafka transaction that may have been started. Only the owner can replace
 it, so a successor knows exactly which messages are in doubt. Safety does not depend on `until`.
 `term` grows with each acquisition. `doubted` lists the topics whose held messages an abort may have
-undone. A batch without IDs has been dealt with.
+undone. `cluster` is the ID of the Kafka cluster that has the receipt and the held messages. A batch
+without IDs has been dealt with.
 
 Earlier releases can take over at any time:
 
@@ -57,11 +58,13 @@ class Handover:
 
     Attributes:
         doubted: None if it is unknown in which topics a transaction was aborted.
+        cluster_id: Where the last relay has sent its messages; None if it has not recorded that.
     """
 
     kafka_id: str
     batch: Batch | None
     doubted: list[str] | None
+    cluster_id: str | None
 
 
 class Lease:
@@ -69,10 +72,12 @@ class Lease:
 
     Attributes:
         term: The number of its latest acquisition, which is above that of every earlier one.
+        cluster_id: The Kafka cluster of that term, which is recorded with each batch.
     """
 
     def __init__(self, store: OutboxStore) -> None:
         self.term = 0
+        self.cluster_id: str | None = None
         self._app = store.app
         self._collection = store.client[store.database].get_collection(
             COLLECTION,
@@ -122,7 +127,7 @@ class Lease:
             batch = Batch(stored.get("topics", [stored["topic"]]), stored["receipt"], ids)
         # librdkafka's transactions take only printable ASCII as the name of a group.
         kafka_id = quote(document["kafka_id"], safe=string.punctuation + " ")
-        return Handover(kafka_id, batch, stored.get("doubted"))
+        return Handover(kafka_id, batch, stored.get("doubted"), stored.get("cluster"))
 
     def renew(self) -> Steps[None]:
         """Extend the lease, or raise `LeaseLostError`."""
@@ -139,12 +144,17 @@ class Lease:
             "ids": [] if follows_held else batch.ids,
             "later_ids": batch.ids if follows_held else [],
             "doubted": sorted(doubted),
+            "cluster": self.cluster_id,
         }
         yield from self._update({"batch": {"$literal": stored}, "until": _expiry()})
 
     def forget_batch(self, doubted: Iterable[str] = ()) -> Steps[None]:
         """Note that no successor needs to look for the last receipt, or raise `LeaseLostError`."""
         yield from self.record(Batch([""], 0, []), doubted)
+
+    def forget_history(self) -> Steps[None]:
+        """Make any successor send all that is in the outbox, or raise `LeaseLostError`."""
+        yield from self._update({"batch": "$$REMOVE"})
 
     def release(self) -> Steps[None]:
         """Let another relay take over at once, or raise `LeaseLostError`."""

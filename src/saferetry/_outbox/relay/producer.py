@@ -126,6 +126,10 @@ class TransactionalProducer:
         """Shut out all earlier producers, and wait until their transaction is decided."""
         self._wait_for(self._producer.init_transactions, _TRANSACTION_COORDINATOR)
 
+    def identify_cluster(self) -> str:
+        """Return the ID of the Kafka cluster, on which the reader must stay from now on."""
+        return self._wait_for(self.reader.identify_cluster, "a broker")
+
     def find_commit(self, topics: Sequence[str], receipt: int) -> Layout | bool:
         """Return the layout of the batch with this receipt, or False if it was not committed.
 

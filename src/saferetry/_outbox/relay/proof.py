@@ -135,6 +135,9 @@ class Proof:
                 continue
             keep_lease()
             offsets = self._reader.stable_offsets(partitions)
+            has_passed = any(partitions[place][0].last < end for place, end in offsets.items())
+            if has_passed and not self._reader.confirm_cluster(topic):
+                offsets = {}  # they may be a mirror's
             pause = _SWEEP_INTERVAL if len(offsets) == len(partitions) else _UNANSWERED_INTERVAL
             if topic in self.doubted:
                 self._resolve_doubts(offsets, keep_lease)

@@ -21,6 +21,10 @@ _TIMEOUT = 2.0  # seconds; a question without an answer is asked again later
 _ANY_TOPIC = "__transaction_state"  # a refusal to describe it is an answer too
 
 
+class ClusterChangedError(Exception):
+    """The brokers' address now leads to another cluster, so the relay needs a new term."""
+
+
 class Reader:
     """A consumer that joins no group. Not thread-safe.
 
@@ -40,7 +44,17 @@ class Reader:
         self._consumer = call_blocking(clients.receipt_reader, *self._arguments)
         self._uncommitted: Consumer | None = None
         self._unanswered: set[str] = set()
+        self._cluster_id = ""
         self.group = self._consumer.consumer_group_metadata()
+
+    def identify_cluster(self, timeout: float) -> str:
+        """Return the cluster's ID, and remember it. It is empty if the brokers have none."""
+        self._cluster_id = self._consumer.list_topics(_ANY_TOPIC, timeout).cluster_id or ""
+        return self._cluster_id
+
+    def confirm_cluster(self, topic: str) -> bool:
+        """Return whether that cluster still answers, or raise `ClusterChangedError`."""
+        return self._describe(topic) is not None
 
     def receipts(self, places: Iterable[Place], timeout: float) -> list[TopicPartition]:
         """Return the group's offsets. Kafka does not answer while a transaction holds one open."""
@@ -135,6 +149,8 @@ class Reader:
             cluster = call_blocking(self._consumer.list_topics, topic, _TIMEOUT)
         except KafkaException:
             return None
+        if self._cluster_id and cluster.cluster_id != self._cluster_id:
+            raise ClusterChangedError
         metadata: TopicMetadata | None = cluster.topics.get(topic)
         return metadata
 

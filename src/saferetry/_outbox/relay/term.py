@@ -3,6 +3,7 @@
 1. Take the lease, and with it the last recorded batch. No predecessor can record another.
 2. Fence the predecessors in Kafka. That batch is now committed or aborted for good.
 3. Take charge of its messages. If Kafka has its receipt, finish it. If not, doubt what is held.
+   If it went to another Kafka cluster, nothing here can prove a delivery, so send everything again.
 4. Repeat: read a batch, record it in the lease, commit it with its receipt, and finish it.
    A batch has the oldest messages of one or more topics. `proof` finishes it, by deleting or
    holding its messages.
@@ -13,6 +14,7 @@ So does a commit that may have been sent twice, whose late copy the next term's 
 
 from __future__ import annotations
 
+import logging
 import secrets
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -43,6 +45,8 @@ _TIMED_OUT = "_MSG_TIMED_OUT"
 
 _Part = tuple[TopicState, list[Document]]
 
+_log = logging.getLogger("saferetry")
+
 
 @dataclass(frozen=True, slots=True)
 class Term:
@@ -58,10 +62,16 @@ class Term:
     def recover(self, handover: Handover) -> None:
         """Fence all predecessors, and finish the last one's batch if it was committed."""
         self.producer.fence_predecessors()
+        self.lease.cluster_id = self.producer.identify_cluster()
         batch = handover.batch
         is_unfinished = bool(
             batch and batch.ids and self.run_steps(self.pending.take_charge(batch.ids))
         )
+        if handover.cluster_id not in (None, self.lease.cluster_id):
+            _log.warning("%s: the relay has moved to another Kafka cluster", self.app)
+            self.run_steps(self.lease.forget_history())
+            self.proof.inherit(None)
+            return
         self.proof.inherit(handover.doubted)
         if batch is None or not batch.ids:
             return
