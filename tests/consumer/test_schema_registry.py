@@ -333,6 +333,7 @@ def test_an_outage_neither_uses_up_attempts_nor_reaches_on_failure(registry):
     [
         (UNAUTHORIZED, "HTTP 401 (error code 40101): it rejects its client's credentials"),
         (WRONG_PATH, "HTTP 404: check the path in its client's url"),
+        ((302, "<html>Moved</html>"), "HTTP 302: check its client's url"),
     ],
 )
 def test_a_refused_client_stops_the_consumer_and_is_named(registry, fault, reason):

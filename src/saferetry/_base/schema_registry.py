@@ -96,6 +96,9 @@ def fault_of_reply(error: BaseException) -> RegistryFault | None:
         answer += f" (error code {code})"
     if status >= HTTPStatus.INTERNAL_SERVER_ERROR or status in _TRANSIENT_STATUSES:
         return RegistryFault(Trouble.OUTAGE, answer)
+    if status < HTTPStatus.BAD_REQUEST:
+        description = f"{answer}: check its client's url, because that client follows no redirect"
+        return RegistryFault(Trouble.WRONG_URL, description)
     if status == HTTPStatus.UNAUTHORIZED:
         description = f"{answer}: it rejects its client's credentials"
         return RegistryFault(Trouble.REJECTED_LOGIN, description)
