@@ -94,7 +94,10 @@ def seek(
     with _open_subject(name, topic, uri) as app:
         known = list(seeking.positions(app.client, app.database, app.name, topic, settings))
         is_new = all(position.next is None for position in known)
-        finding = f"{app.name!r} has never consumed {topic!r} with the database {app.database!r}"
+        finding = (
+            f"{app.name!r} has never consumed {topic!r} with the database {app.database!r} "
+            "and this Kafka cluster"
+        )
         require(app.registry or not is_new, f"{finding}: check the app's name, and the URI")
         selected = [each for each in known if partition in (None, each.store.partition)]
         require(selected, f"{topic!r} has no partition {partition}")

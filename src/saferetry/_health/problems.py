@@ -43,9 +43,9 @@ _REMEDIES_FOR_BLOCKED_TOPICS = {
     "_MSG_TIMED_OUT": "Restore the leaders and replicas of the topic's partitions.",
 }
 _REMEDY_FOR_HELD_MESSAGES = (
-    "The worker's log names the partition that holds up a message. Restore its leader, or end "
-    "another producer's open transaction there. Never abort the relay's own transactions, and do "
-    "not delete a held message: the relay may have to send it again."
+    "The worker's log names the partition that holds up a message. Restore its leader, or let "
+    "the producer of an open transaction there finish. Never abort the relay's own transactions, "
+    "and do not delete a held message: the relay may have to send it again."
 )
 _REMEDY_FOR_KAFKA = (
     "Check that this command has the workers' Kafka settings, that the brokers can be reached "
