@@ -2,10 +2,14 @@
 
 import re
 import shlex
+from itertools import chain, repeat
+from unittest.mock import DEFAULT, Mock
 
 import pytest
+from confluent_kafka import KafkaError, KafkaException
 
 from saferetry._cli.doctor import examine
+from saferetry._kafka import clients
 from saferetry.errors import SafeRetryError
 from tests.cli.inspected import REFERENCE
 from tests.cli.runner import run_cli
@@ -83,6 +87,21 @@ def test_a_start_that_the_settings_leave_open(shop, app, monkeypatch):
     assert seeks_in(problem) == seeks_in(refusal_of(shop, app, **{"auto.offset.reset": "error"}))
     paste(problem)
     assert status(shop)["problems"] == {}
+
+
+def test_a_coordinator_that_is_starting_hides_no_problem(shop, app, monkeypatch):
+    add_handler(shop, app)
+    monkeypatch.setenv("SAFERETRY_KAFKA_AUTO_OFFSET_RESET", "error")
+    offsets_client = clients.offsets_client
+
+    def client_of_a_new_cluster(*arguments):
+        consumer = Mock(wraps=offsets_client(*arguments))
+        not_ready = KafkaException(KafkaError(KafkaError.NOT_COORDINATOR))
+        consumer.committed.side_effect = chain([not_ready], repeat(DEFAULT))
+        return consumer
+
+    monkeypatch.setattr(clients, "offsets_client", client_of_a_new_cluster)
+    assert list(status(shop)["problems"]) == ["offset_required", "no_offsets"]
 
 
 def test_a_missing_dead_letter_topic(shop, app):

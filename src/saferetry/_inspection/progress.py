@@ -12,7 +12,7 @@ from dataclasses import replace
 from confluent_kafka import Consumer, KafkaException, Message, TopicPartition
 
 from saferetry._base import clock
-from saferetry._consumer.admin.reading import read_first_messages
+from saferetry._consumer.admin.reading import ask_patiently, read_first_messages
 from saferetry._consumer.admin.redrive import DeadLetterQueue
 from saferetry._consumer.offsets.assignment import missing_offset
 from saferetry._consumer.offsets.refusal import Refusal
@@ -144,7 +144,9 @@ class ProgressReader:
         """Return the group's offsets for the partitions that have no stored one."""
         known = {each.number for each in topic.partitions if each.offset is not None}
         new = [each for each in partitions if each.partition not in known]
-        commits = answered(consumer.committed(new, timeout=REQUEST_TIMEOUT)) if new else []
+        if not new:
+            return []
+        commits = answered(ask_patiently(lambda: consumer.committed(new, timeout=REQUEST_TIMEOUT)))
         if len(commits) < len(new):
             self._kafka_errors.append(f"the group's offsets of {topic.name} are not available")
         return commits

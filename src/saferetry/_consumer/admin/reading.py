@@ -1,9 +1,10 @@
-"""Reading Kafka's logs to their end, without joining a consumer group or committing offsets."""
+"""Reading Kafka's logs and offsets, without joining a consumer group or committing."""
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing
+from typing import TypeVar
 
 from confluent_kafka import (
     OFFSET_BEGINNING,
@@ -14,15 +15,23 @@ from confluent_kafka import (
     TopicPartition,
 )
 
-from saferetry._base import clock
+from saferetry._base import backoff, clock
 from saferetry._kafka import clients
 from saferetry._kafka.cluster import REQUEST_TIMEOUT, topic_partition_of
 from saferetry._kafka.config import KafkaConfig
-from saferetry._kafka.errors import is_transient_kafka_error
+from saferetry._kafka.errors import is_broker_unavailable, is_transient_kafka_error
+from saferetry._runtime.retrying import retry
 from saferetry.errors import SafeRetryError
+
+T = TypeVar("T")
 
 _POLL_TIMEOUT = 0.5  # seconds
 _STALL_TIMEOUT = 60.0  # seconds
+
+
+def ask_patiently(request: Callable[[], T]) -> T:
+    """Repeat a request while the group's coordinator or the partition's leader is moving."""
+    return retry(request, backoff.OFFSET_LOOKUP, is_broker_unavailable, timeout=REQUEST_TIMEOUT)
 
 
 def read_topic(config: KafkaConfig, topic: str) -> Iterator[Message]:

@@ -7,14 +7,13 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
-from typing import TypeVar
 
 from confluent_kafka import KafkaException, TopicPartition
 
-from saferetry._base import backoff, clock
+from saferetry._base import clock
 from saferetry._base.steps import Steps
 from saferetry._base.validation import require
-from saferetry._consumer.admin.reading import read_partition
+from saferetry._consumer.admin.reading import ask_patiently, read_partition
 from saferetry._consumer.offsets.assignment import tagged_offset
 from saferetry._consumer.offsets.choice import is_from_cluster
 from saferetry._consumer.offsets.store import Document, OffsetStore, offsets_collection, progress_of
@@ -23,13 +22,9 @@ from saferetry._driver.types import AnyClient, AnyCollection
 from saferetry._kafka import clients
 from saferetry._kafka.cluster import REQUEST_TIMEOUT, ClusterInfo, describe_cluster
 from saferetry._kafka.config import KafkaConfig
-from saferetry._kafka.errors import is_broker_unavailable
 from saferetry._kafka.messages import offset_of
 from saferetry._runtime.blocking import StepRunner, step_runner_for
-from saferetry._runtime.retrying import retry
 from saferetry.errors import SafeRetryError
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +106,7 @@ def positions(
         for committed in _ask_about(partitions, consumer.committed):
             store = run_steps(offsets.open(committed.partition))
             watermarks = partial(consumer.get_watermark_offsets, committed, timeout=REQUEST_TIMEOUT)
-            earliest, end = _ask(watermarks)
+            earliest, end = ask_patiently(watermarks)
             committed_offset = committed.offset if committed.offset >= 0 else None
             elsewhere = [each for each in foreign if each["_id"]["partition"] == store.partition]
             yield Position(store, offsets, earliest, end, committed_offset, run_steps, elsewhere)
@@ -135,11 +130,6 @@ def _offsets_elsewhere(
     ]
 
 
-def _ask(request: Callable[[], T]) -> T:
-    """Repeat a request while the group's coordinator or the partition's leader is moving."""
-    return retry(request, backoff.OFFSET_LOOKUP, is_broker_unavailable, timeout=REQUEST_TIMEOUT)
-
-
 def _ask_about(
     partitions: list[TopicPartition], look_up: Callable[..., list[TopicPartition]]
 ) -> list[TopicPartition]:
@@ -152,7 +142,7 @@ def _ask_about(
                 raise KafkaException(answer.error)
         return answers
 
-    return _ask(request)
+    return ask_patiently(request)
 
 
 def resolve_targets(
