@@ -434,6 +434,13 @@ def test_what_a_messages_data_causes_in_the_registry_still_fails_it(registry):
         assert len(feed(publishing_app(work), "orders", BOOK)) == 1
 
 
+def test_a_path_from_a_messages_data_is_not_taken_for_a_wrong_url(registry):
+    client = registry.connect()
+    registry.fault = (404, '{"error_code": 404}')
+    app = publishing_app(lambda order: client.get_latest_version(order["subject"]))
+    assert len(feed(app, "orders", {"subject": ""})) == 1
+
+
 def test_a_schema_id_in_a_header_is_published_and_consumed(registry):
     serialize = serializer_for(
         "avro", registry.connect(), {"schema.id.serializer": header_schema_id_serializer}

@@ -174,6 +174,14 @@ def test_condition_may_select_another_document_with_the_same_key():
         plan([cheap, dear], {1})
 
 
+def test_gap_is_not_resent_after_a_statement_whose_condition_it_would_have_changed():
+    close = {"q": {"k": 1}, "u": {"$set": {"open": False}}}
+    charge = {"q": {"k": 1}, "u": {"$inc": {"balance": -1}}}
+    assert plan([close, charge], {1})[0].statement == close
+    with pytest.raises(UnsettledGapError):
+        plan([close, {**charge, "q": {"k": 1, "open": True}}], {1})
+
+
 def test_plan_does_not_outlive_evidence_that_was_rolled_back():
     both = {**SET, "u": {"$set": {"a": 2, "b": 2}}}
     assert plan([both, SET], {1})[0].statement["u"] == {"$set": {"b": 2}}

@@ -48,7 +48,10 @@ _UNSETTLED_GAP = (
     "an operation has either changed nothing or been rolled back on its shard, and a later one may "
     "have changed the same document"
 )
-_UNTARGETED_GAP = f"{_UNSETTLED_GAP}: filter all operations by `_id` or by the whole shard key"
+_UNTARGETED_GAP = (
+    f"{_UNSETTLED_GAP}: filter all operations by `_id` or by the whole shard key, which none of "
+    "them may rewrite"
+)
 _REORDERED = (
     "the server has itself repeated a part of it, as mongos does when a shard fails over, and an "
     "operation seems to have overwritten a later one"
