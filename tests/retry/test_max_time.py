@@ -20,6 +20,7 @@ from saferetry._retry.client_state import state_of
 from tests.support import PATIENCE, Fault, Mongod, eventually, hold_updates, wait_until_idle
 from tests.support.clock import shorten_backoff
 from tests.support.driving import done
+from tests.support.elections import step_down_briefly
 from tests.support.store import Store, retry_in_caller
 
 SOCKET_TIMEOUT = 5_000
@@ -174,7 +175,7 @@ async def test_write_is_retried_when_max_time_ms_expires_waiting_for_write_conce
 async def test_writes_wait_for_a_primary_after_a_stepdown(store: Store) -> None:
     orders = store.orders()
     await done(orders.find_one())
-    store.admin.admin.command("replSetStepDown", 1, force=True)
+    step_down_briefly(store.admin)
     await done(orders.update_one({"_id": 1}, INCREMENT))
     await done(orders.insert_one({"_id": 3, "n": 5}))
     assert store.values() == [0, 1, 0, 5]

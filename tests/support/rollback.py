@@ -13,6 +13,7 @@ from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
 from tests.support import Mongod, Proxy, eventually
+from tests.support.elections import step_down_briefly
 from tests.support.failpoints import Client
 
 # Only `roll_back` changes the primary, and its successor does not fetch the writes that it lacks.
@@ -148,7 +149,7 @@ class RollbackSet:
         """
         former = self.admin
         rollback_id = former.admin.command("replSetGetRBID")["rbid"]
-        former.admin.command("replSetStepDown", 1, force=True)
+        step_down_briefly(former)
         self._elect(self._secondaries)
         self.catch_up()
         reply = eventually(lambda: _try_command(former, "replSetGetRBID"), interval=_POLL_INTERVAL)

@@ -4,6 +4,8 @@ import pytest
 from pymongo import MongoClient, WriteConcern
 from pymongo.errors import WTimeoutError
 
+from tests.support.elections import LOCK_TIMEOUT
+from tests.support.failpoints import failpoint
 from tests.support.rollback import RollbackSet
 
 
@@ -22,3 +24,15 @@ def test_a_write_during_lag_is_kept_by_catching_up_and_undone_by_each_rollback(a
                 impatient.insert_one({"_id": "undone"})
             assert servers.roll_back()
             assert list(orders.find()) == [{"_id": "kept"}]
+
+
+@pytest.mark.slice
+@pytest.mark.server
+def test_rollback_waits_for_a_primary_that_is_too_busy_to_step_down():
+    refusal = {"failCommands": ["replSetStepDown"], "errorCode": LOCK_TIMEOUT}
+    with RollbackSet() as servers:
+        servers.lag()
+        orders = servers.admin.shop.get_collection("orders", write_concern=WriteConcern(1))
+        orders.insert_one({})
+        with failpoint(servers.admin, "failCommand", refusal, times=2):
+            assert servers.roll_back()

@@ -139,6 +139,8 @@ class _BatchRun:
             self._start_services(stack)
             self._prepare_redrives()
             self._threads = stack.enter_context(ThreadPoolExecutor(_MAX_THREADS))
+            # If a round fails during its lag, the threads would wait for the majority for ever.
+            stack.callback(self._deployment.catch_up)
             for each in self._batch.rounds:
                 self._run_round(each)
             for future in self._futures:

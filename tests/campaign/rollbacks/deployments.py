@@ -86,6 +86,10 @@ class Deployment:
         with ThreadPoolExecutor() as pool:
             return list(pool.map(action, [self._replica_sets[name] for name in names]))
 
+    def catch_up(self) -> None:
+        """End the lag of every replica set."""
+        self.on_each(self._replica_sets, RollbackSet.catch_up)
+
     def move_chunk(self) -> None:
         """Move a random chunk off the shard that has more. Lag and rollbacks can prevent it."""
         namespace = random.choice(_SHARDED)
