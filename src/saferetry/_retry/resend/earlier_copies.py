@@ -10,23 +10,27 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from pymongo.errors import NetworkTimeout, PyMongoError
+import pymongo
+from pymongo.errors import NetworkTimeout, PyMongoError, ServerSelectionTimeoutError
 
 from saferetry._base import backoff
 from saferetry._base.deadline import bounded_sleep
+from saferetry._base.error_codes import classify
 from saferetry._base.steps import Steps
 from saferetry._driver.admin import admin_command
 from saferetry._driver.resend import Resend, UnsafeResendError
 from saferetry._driver.timeouts import share_of_timeout
-from saferetry._driver.types import Address, Command
+from saferetry._driver.types import Address, AnyClient, Command
 
 _LOOKUP_TIMEOUT = 2.0  # seconds
+_MAX_LOOKUPS = 3  # in a row without an answer
 
 
 def check_no_copy_is_running(resend: Resend) -> Steps[None]:
     """Ask each mongos that has had the command whether it has finished.
 
-    One that does not answer has probably died together with its copy, and is not asked again.
+    One that cannot be reached, or misses several lookups in a row, has probably died together with
+    its copy, and is not asked again.
 
     Raises:
         NetworkTimeout: one has not, so the resend must be tried later.
@@ -51,7 +55,23 @@ def _is_running_on(address: Address, resend: Resend) -> Steps[bool]:
         with suppress(UnsafeResendError):  # as under the strict Stable API
             reply = yield from resend.probe("admin", command, same_txn_number=False)
             return bool(reply["cursor"]["firstBatch"])
-    with suppress(PyMongoError), share_of_timeout(0.5, at_most=_LOOKUP_TIMEOUT):
-        reply = yield from admin_command(resend.operation.client, command, address)
-        return bool(reply["cursor"]["firstBatch"])
+    with share_of_timeout(0.5, at_most=_MAX_LOOKUPS * _LOOKUP_TIMEOUT):
+        return (yield from _finds_copy(resend.operation.client, command, address))
+
+
+def _finds_copy(client: AnyClient, command: Command, address: Address) -> Steps[bool]:
+    """Repeat a lookup that fails, because a busy mongos is the likeliest to have a copy."""
+    for failures in range(_MAX_LOOKUPS):
+        if failures:
+            yield bounded_sleep(backoff.OPERATION.after(failures))
+        try:
+            with pymongo.timeout(_LOOKUP_TIMEOUT):
+                reply = yield from admin_command(client, command, address)
+        except ServerSelectionTimeoutError:
+            break
+        except PyMongoError as exc:
+            if not (exc.timeout or classify(exc).may_pass):
+                break
+        else:
+            return bool(reply["cursor"]["firstBatch"])
     return False

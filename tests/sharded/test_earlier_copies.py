@@ -1,0 +1,75 @@
+"""A mongos that misses one question may still be running the first send of a bulk write."""
+
+from contextlib import ExitStack, contextmanager
+
+import pytest
+from pymongo import UpdateOne
+
+from tests.support import wait_until_idle
+from tests.support.driving import done
+from tests.support.failpoints import fail_command
+from tests.support.store import short_backoff
+
+__all__ = ["short_backoff"]
+
+ON_B = 101
+REQUESTS = [UpdateOne({"k": ON_B}, {"$set": {"n": n}}, upsert=True) for n in (5, 7)]
+
+
+@pytest.fixture
+def prices(cluster, service, shard, login):
+    """A collection that is reached through both mongos, so that a resend takes the other."""
+    shard("prices")
+    service.plain_db.prices.insert_one({"k": ON_B, "n": 5})
+    options = {"appName": service.app.name, "socketTimeoutMS": 500}
+    return service.api.client(cluster.uri(), **options, **login)[service.plain_db.name].prices
+
+
+@pytest.fixture
+def failing_lookups(cluster, service):
+    @contextmanager
+    def fail(**fault):
+        with ExitStack() as stack:
+            for admin in cluster.router_admins:
+                stack.enter_context(
+                    fail_command(admin, app_name=service.app.name, commands=["aggregate"], **fault)
+                )
+            yield
+
+    return fail
+
+
+def slow_first_send(cluster, service, milliseconds):
+    return fail_command(
+        cluster.shard_admins["b"],
+        app_name=service.app.name,
+        commands=["update"],
+        times=1,
+        failInternalCommands=True,
+        blockConnection=True,
+        blockTimeMS=milliseconds,
+    )
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [{"errorCode": 262}, {"blockConnection": True, "blockTimeMS": 2_500}],
+    ids=["transient error", "late answer"],
+)
+async def test_mongos_that_misses_one_lookup_is_asked_again(
+    cluster, service, prices, failing_lookups, fault
+):
+    with slow_first_send(cluster, service, 4_000), failing_lookups(times=1, **fault):
+        await done(prices.bulk_write(REQUESTS))
+    wait_until_idle(cluster.shard_admins["b"], service.app.name)
+    assert service.plain_db.prices.find_one()["n"] == 7
+
+
+async def test_mongos_that_never_answers_does_not_prevent_the_resend(
+    cluster, service, prices, failing_lookups
+):
+    increments = [UpdateOne({"k": ON_B}, {"$inc": {"n": 1}}, upsert=True)] * 2
+    with slow_first_send(cluster, service, 1_000), failing_lookups(errorCode=262):
+        await done(prices.bulk_write(increments))
+    wait_until_idle(cluster.shard_admins["b"], service.app.name)
+    assert service.plain_db.prices.find_one()["n"] == 7
