@@ -3,9 +3,8 @@
 from pymongo import ReadPreference
 from pymongo.errors import OperationFailure
 
+from saferetry._base.error_codes import Code
 from tests.support import eventually
-
-LOCK_TIMEOUT = 24
 
 
 def step_down_briefly(admin):
@@ -18,7 +17,7 @@ def step_down_briefly(admin):
         try:
             admin.admin.command("replSetStepDown", 1, force=True)
         except OperationFailure as exc:
-            if exc.code != LOCK_TIMEOUT:
+            if exc.code != Code.LOCK_TIMEOUT:
                 raise
             return False
         return True

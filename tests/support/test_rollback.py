@@ -4,7 +4,7 @@ import pytest
 from pymongo import MongoClient, WriteConcern
 from pymongo.errors import WTimeoutError
 
-from tests.support.elections import LOCK_TIMEOUT
+from saferetry._base.error_codes import Code
 from tests.support.failpoints import failpoint
 from tests.support.rollback import RollbackSet
 
@@ -29,7 +29,7 @@ def test_a_write_during_lag_is_kept_by_catching_up_and_undone_by_each_rollback(a
 @pytest.mark.slice
 @pytest.mark.server
 def test_rollback_waits_for_a_primary_that_is_too_busy_to_step_down():
-    refusal = {"failCommands": ["replSetStepDown"], "errorCode": LOCK_TIMEOUT}
+    refusal = {"failCommands": ["replSetStepDown"], "errorCode": Code.LOCK_TIMEOUT.value}
     with RollbackSet() as servers:
         servers.lag()
         orders = servers.admin.shop.get_collection("orders", write_concern=WriteConcern(1))
