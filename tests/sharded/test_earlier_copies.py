@@ -2,9 +2,11 @@
 
 from contextlib import ExitStack, contextmanager
 
+import pymongo
 import pytest
 from pymongo import UpdateOne
 
+from saferetry._base import backoff
 from tests.support import wait_until_idle
 from tests.support.driving import done
 from tests.support.failpoints import fail_command
@@ -73,3 +75,32 @@ async def test_mongos_that_never_answers_does_not_prevent_the_resend(
         await done(prices.bulk_write(increments))
     wait_until_idle(cluster.shard_admins["b"], service.app.name)
     assert service.plain_db.prices.find_one()["n"] == 7
+
+
+@pytest.mark.parametrize("first_mongos", ["fails its lookups", "is gone"])
+async def test_lookups_leave_time_for_the_resend(
+    cluster, service, prices, proxy, login, failing_lookups, monkeypatch, first_mongos
+):
+    def prefer_first(servers):
+        return [each for each in servers if each.address[1] == first.port] or servers
+
+    first, second = proxy(router=1), proxy(router=0)
+    uri = f"mongodb://127.0.0.1:{first.port},127.0.0.1:{second.port}"
+    client = service.api.client(
+        uri, appName=service.app.name, server_selector=prefer_first, **login
+    )
+    while len(client.nodes) < 2:
+        await done(client.admin.command("ping"))
+    timeout = 6.0
+    monkeypatch.setattr(type(backoff.OPERATION), "after", lambda *_: timeout)
+    with ExitStack() as stack:
+        if first_mongos == "is gone":
+            first.arm(command="update", times=1, on_hit=cluster.routers[1].kill)
+            stack.callback(cluster.router_admins[1].list_database_names)  # reconnects
+            stack.callback(cluster.routers[1].restart)
+        else:
+            first.arm(command="update", times=1)
+            stack.enter_context(failing_lookups(errorCode=262))
+        with pymongo.timeout(timeout):
+            await done(client[prices.database.name].prices.bulk_write(REQUESTS))
+    assert (service.plain_db.prices.find_one()["n"], first.hits) == (7, 1)

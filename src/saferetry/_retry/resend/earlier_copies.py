@@ -19,7 +19,7 @@ from saferetry._base.error_codes import classify
 from saferetry._base.steps import Steps
 from saferetry._driver.admin import admin_command
 from saferetry._driver.resend import Resend, UnsafeResendError
-from saferetry._driver.timeouts import share_of_timeout
+from saferetry._driver.timeouts import remaining_timeout, share_of_timeout
 from saferetry._driver.types import Address, AnyClient, Command
 
 _LOOKUP_TIMEOUT = 2.0  # seconds
@@ -63,7 +63,9 @@ def _finds_copy(client: AnyClient, command: Command, address: Address) -> Steps[
     """Repeat a lookup that fails, because a busy mongos is the likeliest to have a copy."""
     for failures in range(_MAX_LOOKUPS):
         if failures:
-            yield bounded_sleep(backoff.OPERATION.after(failures))
+            # The time beyond the lookups' share belongs to the resend.
+            available = max(remaining_timeout() or 0.0, 0.0)
+            yield bounded_sleep(min(backoff.OPERATION.after(failures), available / 2))
         try:
             with pymongo.timeout(_LOOKUP_TIMEOUT):
                 reply = yield from admin_command(client, command, address)
