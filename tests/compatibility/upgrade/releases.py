@@ -13,7 +13,14 @@ import saferetry
 HERE = Path(__file__).parent
 FIXTURE = HERE / "release_0_1.json"
 CURRENT = Path(saferetry.__file__).parents[1]
-COMMITS = {"0.1": "bea7a7c", "0.2": "48c3885", "0.3": "2f95eb4", "0.4": "252ef23", "0.5": "c6bab7b"}
+COMMITS = {
+    "0.1": "bea7a7c",
+    "0.2": "48c3885",
+    "0.3": "2f95eb4",
+    "0.4": "252ef23",
+    "0.5": "c6bab7b",
+    "0.6": "40d0c78",
+}
 
 uses_deprecated_api = pytest.mark.filterwarnings("ignore:.*docs/upgrading.md")
 
