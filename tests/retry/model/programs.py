@@ -18,6 +18,7 @@ _OPERATORS = (
     *("$set", "$unset", "$setOnInsert", "$currentDate", "$rename", "$inc", "$mul", "$min", "$max"),
     *("$bit", "$push", "$pop", "$pull", "$pullAll", "$addToSet", "positional"),
 )
+_EDITORS = ("ann", "bob")
 _KINDS = ("update", "replace", "delete", "insert", "pipeline", "newer wins")
 
 
@@ -60,6 +61,9 @@ class _Author:
         self._fields = rng.sample(_FIELDS, rng.randint(1, 4))
         self._upsert_share = rng.choice((0, 0.5, 1))
         self._condition_share = rng.choice((0, 0, 0.4))
+        self._and_share = rng.choice((0, 0, 0, 0.5, 1))
+        # Filters with different values in an array can select one document.
+        self._names_editors = "_id" in self._filters[0] and rng.random() < 0.25
 
     def restrict_to_assignments(self) -> None:
         self._filters = self._filters[:1]
@@ -68,6 +72,7 @@ class _Author:
         self._fields = [field.partition(".")[0] for field in self._fields]
         self._upsert_share = 1
         self._condition_share = 0
+        self._names_editors = False
 
     def program(self) -> Program:
         documents = [self._document(key) for key in self._used_keys if self._rng.random() < 0.7]
@@ -75,12 +80,27 @@ class _Author:
         return Program(self._keys, documents, writes)
 
     def _write(self) -> WriteOperation:
+        write = self._plain_write()
+        if write.kind == "insert" or self._rng.random() >= self._and_share:
+            return write
+        return write._replace(statement=write.statement | {"q": self._nested(write.statement["q"])})
+
+    def _nested(self, query: dict) -> dict:
+        """Return the same filter with `$and`, as query builders write it."""
+        clauses = [{name: condition} for name, condition in query.items()]
+        self._rng.shuffle(clauses)
+        nested = {"$and": clauses}
+        return {"$and": [nested]} if self._rng.random() < 0.2 else nested
+
+    def _plain_write(self) -> WriteOperation:
         rng = self._rng
         key = rng.choice(self._used_keys)
         kind = rng.choice(self._kinds)
         if kind == "insert":
             return WriteOperation("insert", NAMESPACE, self._document(key))
         query = dict.fromkeys(rng.choice(self._filters), key)
+        if self._names_editors and "_id" in query:
+            query["editors"] = rng.choice(_EDITORS)
         if rng.random() < self._condition_share:
             query |= self._condition()
         if kind == "delete":
@@ -106,6 +126,8 @@ class _Author:
 
     def _contents(self) -> dict:
         names = {field.partition(".")[0] for field in self._fields} | {"a"}
+        if self._names_editors:
+            names.add("editors")
         return {name: self._value(name) for name in sorted(names) if self._rng.random() < 0.8}
 
     def _number(self) -> int:
@@ -113,6 +135,8 @@ class _Author:
 
     def _value(self, field: str) -> object:
         rng = self._rng
+        if field == "editors":
+            return rng.choice((*_EDITORS, list(_EDITORS), list(_EDITORS), list(_EDITORS)))
         if field in ("l", "tags"):
             return rng.sample(range(3), self._number())
         if field == "d":

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 import bson
@@ -57,6 +57,63 @@ def chains_by_id(all_keys: Keys) -> list[Chain]:
     return chains
 
 
+def ambiguous_fields(keys: Mapping[int, Document]) -> list[str]:
+    """Return the fields that all keys on a collection have, and in which two of one `_id` differ.
+
+    Unless such a field is in the shard key, it may be an array with both values.
+    """
+    with_id = {index: key for index, key in keys.items() if "_id" in key}
+    groups = [group for group in group_by(with_id, ["_id"]) if len(group) > 1]
+    return [
+        field
+        for field in shared_fields(keys.values())
+        if any(len({comparable(keys[index][field]) for index in group}) > 1 for group in groups)
+    ]
+
+
+def without_fields(keys: Mapping[int, Document], fields: Collection[str]) -> dict[int, Document]:
+    """Return the keys on a collection without these fields, which then count as conditions."""
+    return {
+        index: {field: value for field, value in key.items() if field not in fields}
+        for index, key in keys.items()
+    }
+
+
+def unambiguous(all_keys: Keys) -> Keys:
+    """Return the keys without their `ambiguous_fields`."""
+    return {name: without_fields(keys, ambiguous_fields(keys)) for name, keys in all_keys.items()}
+
+
+def flattened(query: Document) -> Document:
+    """Return an equivalent filter that has `$and` only for the fields that it tests repeatedly."""
+    if not _are_clauses(query.get("$and")):
+        return query
+    flat = {name: condition for name, condition in query.items() if name != "$and"}
+    nested = list(_conjuncts({"$and": query["$and"]}))
+    counts = Counter([*flat, *(name for name, _ in nested)])
+    for name, condition in nested:
+        if counts[name] == 1 and name != "$and":
+            flat[name] = condition
+        else:
+            flat.setdefault("$and", []).append({name: condition})
+    return flat
+
+
+def _conjuncts(query: Document) -> Iterator[tuple[str, Any]]:
+    """Yield each name and condition that a filter demands, also from within `$and`."""
+    for name, condition in query.items():
+        if name == "$and" and _are_clauses(condition):
+            for clause in condition:
+                yield from _conjuncts(clause)
+        else:
+            yield name, condition
+
+
+def _are_clauses(value: object) -> bool:
+    """Return whether a value is a list of filters. The server rejects any other for `$and`."""
+    return isinstance(value, list | tuple) and all(isinstance(each, Mapping) for each in value)
+
+
 def has_operators(value: object) -> bool:
     """Return whether a condition or an update consists of operators, and is not a plain value."""
     return isinstance(value, Mapping) and any(name.startswith("$") for name in value)
@@ -84,7 +141,7 @@ def key_of(write: WriteOperation, codec: CodecOptions[Any]) -> dict[str, object]
         return {}
     return {
         field: value
-        for field, value in _equalities(statement["q"], codec).items()
+        for field, value in _equalities(flattened(statement["q"]), codec).items()
         if write.kind == "delete" or field == "_id" or _keeps(statement["u"], field, value, codec)
     }
 

@@ -15,7 +15,7 @@ from bson.codec_options import CodecOptions
 
 from saferetry._driver.bulk import WriteOperation
 from saferetry._driver.types import Document
-from saferetry._retry.resend.document_keys import as_sent, has_operators
+from saferetry._retry.resend.document_keys import as_sent, flattened, has_operators
 
 Path: TypeAlias = tuple[str, ...]  # the parts of a field's name
 
@@ -126,7 +126,7 @@ def effect_of(write: WriteOperation, key: Collection[str], codec: CodecOptions[A
         return Effect(write, {}, [Change(WHOLE, "$set", statement)])
     conditions = {
         name: condition
-        for name, condition in statement["q"].items()
+        for name, condition in flattened(statement["q"]).items()
         if name not in key or (has_operators(condition) and len(condition) > 1)
     }
     if write.kind == "delete":

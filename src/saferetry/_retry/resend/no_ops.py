@@ -20,10 +20,15 @@ from saferetry._driver.resend import Resend, UnsafeResendError, bulk_write_op, w
 from saferetry._driver.types import Command
 from saferetry._retry.resend.document_keys import (
     Chain,
+    Keys,
+    ambiguous_fields,
     chains_by_id,
     chains_by_key,
     equal_to,
     keys_of,
+    shared_fields,
+    unambiguous,
+    without_fields,
 )
 from saferetry._retry.resend.gaps import (
     History,
@@ -91,6 +96,7 @@ class OrderedCommand:
         if not chains:
             return
         is_one_piece = yield from _is_one_piece(resend, writes)
+        keys = unambiguous(keys) if is_one_piece else (yield from _keys_across_shards(resend, keys))
         if not is_one_piece and not (chains := _with_an_order(chains_by_key(keys), writes)):
             return
         history = yield from _probe(resend, writes)
@@ -153,6 +159,26 @@ def _is_one_piece(resend: Resend, writes: Sequence[WriteOperation]) -> Steps[boo
     for namespace in {write.namespace for write in writes}:
         shards.add((yield from shard_for(resend, namespace, {})))
     return len(shards) == 1 and None not in shards and _size(resend, writes) <= _PIECE_SIZE
+
+
+def _keys_across_shards(resend: Resend, all_keys: Keys) -> Steps[Keys]:
+    """Return keys that tell the operations with one `_id` apart only by the shard key.
+
+    A field of the shard key is never an array, and two shards can each have a document with that
+    `_id`. Such a field is one without which a filter no longer leads to one shard.
+    """
+    reliable: Keys = {}
+    for namespace, keys in all_keys.items():
+        doubtful = ambiguous_fields(keys)
+        first = next(iter(keys.values()))
+        key = {field: first[field] for field in shared_fields(keys.values())}
+        if doubtful and (yield from shard_for(resend, namespace, equal_to(key))):
+            for field in doubtful.copy():
+                rest = {name: value for name, value in key.items() if name != field}
+                if not (yield from shard_for(resend, namespace, equal_to(rest))):
+                    doubtful.remove(field)
+        reliable[namespace] = without_fields(keys, doubtful)
+    return reliable
 
 
 def _is_one_document(chain: Chain, writes: Sequence[WriteOperation]) -> bool:

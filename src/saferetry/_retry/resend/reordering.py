@@ -20,7 +20,15 @@ from saferetry._base.steps import Steps
 from saferetry._driver.bulk import Namespace, WriteOperation
 from saferetry._driver.resend import Resend, UnsafeResendError
 from saferetry._driver.types import Command, Document
-from saferetry._retry.resend.document_keys import Keys, chains_by_key, comparable, equal_to, keys_of
+from saferetry._retry.resend.document_keys import (
+    Keys,
+    chains_by_key,
+    comparable,
+    equal_to,
+    flattened,
+    keys_of,
+    unambiguous,
+)
 from saferetry._retry.resend.effects import Effect, Path, contains, effect_of
 
 _FILTERS_PER_QUERY = 1_000
@@ -48,7 +56,7 @@ class OrderCheck:
             return False
         self._explained |= skipped
         writes = resend.writes
-        groups = _may_share_a_document(keys_of(writes, resend.operation.codec_options))
+        groups = _may_share_a_document(unambiguous(keys_of(writes, resend.operation.codec_options)))
         if not any(_overtaken(group, writes, skipped) for group in groups):
             return False
         self._skipped = skipped
@@ -130,7 +138,7 @@ def _documents_show_reordering(resend: Resend, histories: list[_History]) -> Ste
     stored_again: dict[Namespace, list[Document]] = defaultdict(list)
     for key, writes in histories:
         last = writes[-1]
-        queries = (write.statement["q"] for write in writes if write.kind != "insert")
+        queries = (flattened(write.statement["q"]) for write in writes if write.kind != "insert")
         if "_id" not in key and any(query.keys() != key.keys() for query in queries):
             continue  # further conditions may have selected different documents
         effects = [effect_of(write, key, resend.operation.codec_options) for write in writes]

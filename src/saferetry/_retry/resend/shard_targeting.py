@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Mapping
 
+from saferetry._base.error_codes import Code, code_of
 from saferetry._base.steps import Steps
 from saferetry._driver.bulk import Namespace
 from saferetry._driver.resend import Resend, UnsafeResendError
@@ -56,7 +57,13 @@ def _target_of(resend: Resend, namespace: Namespace, upsert: Document) -> Steps[
         statement["collation"] = upsert["collation"]
     update = {"update": namespace.collection, "updates": [statement], **resend.variables}
     explain = {"explain": update, "verbosity": "queryPlanner"}
-    reply = yield from resend.probe(namespace.database, explain, same_txn_number=False)
+    try:
+        reply = yield from resend.probe(namespace.database, explain, same_txn_number=False)
+    except UnsafeResendError as exc:
+        if code_of(exc.__cause__) != Code.NAMESPACE_NOT_FOUND:
+            raise
+        # The write will create its database, and in it a collection that is not sharded.
+        return f"the future primary shard of {namespace.database}"
     plan = reply.get("queryPlanner", {}).get("winningPlan", {})
     shards = plan.get("shards", ())
     # The input stage is the first phase, which searches the shards.

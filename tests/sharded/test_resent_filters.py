@@ -1,0 +1,110 @@
+"""Bulk writes with everyday filters get through a lost reply, and never end in a wrong order."""
+
+import pytest
+from pymongo import UpdateOne
+from pymongo.errors import AutoReconnect
+
+from saferetry._retry.resend.document_keys import flattened
+from tests.support import random_name
+from tests.support.driving import done
+from tests.support.store import short_backoff
+
+__all__ = ["short_backoff"]
+
+ARTICLE = {"_id": 1, "k": 1, "editors": ["ann", "bob"], "title": "old"}
+
+
+def assign(query, **fields):
+    return UpdateOne(query, {"$set": fields})
+
+
+@pytest.fixture
+def sharded(service, shard):
+    """A sharded collection whose first update loses its reply."""
+    shard("c")
+    service.proxy.arm(command="update")
+    return service.db.c
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [[(1, 0), (2, 5), (101, 6)], [(1, 0), (101, 6), (2, 4), (2, 4), (2, 5)]],
+    ids=["each document once", "repeated keys"],
+)
+async def test_filters_with_and_name_their_documents(service, sharded, changes):
+    service.plain_db.c.insert_many({"k": k, "sku": "x", "n": 0} for k in (1, 2, 101))
+    requests = [assign({"$and": [{"k": k}, {"sku": "x"}]}, n=n) for k, n in changes]
+    await done(sharded.bulk_write(requests))
+    assert (service.stored("n"), service.proxy.hits) == ([0, 5, 6], 1)
+
+
+@pytest.mark.parametrize(
+    ("query", "flat"),
+    [
+        ({"a": 1, "$and": [{"b": 2}, {"$and": ({"c": 3},)}]}, {"a": 1, "b": 2, "c": 3}),
+        ({"$and": [{"a": 1}, {"a": 2, "b": 3}]}, {"b": 3, "$and": [{"a": 1}, {"a": 2}]}),
+        ({"a": 1, "$and": [{"a": 2}]}, {"a": 1, "$and": [{"a": 2}]}),
+        ({"$and": [1]}, {"$and": [1]}),
+        ({"$and": [{"$and": 1}]}, {"$and": [{"$and": 1}]}),
+    ],
+)
+def test_and_remains_only_for_repeated_fields_and_invalid_clauses(query, flat):
+    assert flattened(query) == flat
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        lambda editor: {"_id": 1, "editors": editor},
+        lambda editor: {"_id": 1, "k": 1, "editors": editor},
+        lambda editor: {"$and": [{"_id": 1}, {"editors": editor}]},
+    ],
+    ids=["_id", "_id and shard key", "$and"],
+)
+async def test_filters_with_one_id_and_different_elements_share_a_document(service, sharded, query):
+    service.plain_db.c.insert_one(ARTICLE)
+    requests = [assign(query("ann"), title="old"), assign(query("bob"), title="new")]
+    with pytest.raises(AutoReconnect, match="rolled back on its shard"):
+        await done(sharded.bulk_write(requests))
+    assert service.stored("title") == ["new"]
+
+
+async def test_one_id_is_noticed_beside_a_filter_without_any(service, sharded):
+    service.plain_db.c.insert_one(ARTICLE)
+    requests = [
+        assign({"_id": 1, "k": 1, "editors": "ann"}, title="old"),
+        assign({"_id": 1, "k": 1, "editors": "bob"}, title="new"),
+        assign({"k": 2, "editors": "cy"}, title="other"),
+    ]
+    with pytest.raises(AutoReconnect, match="rolled back on its shard"):
+        await done(sharded.bulk_write(requests))
+    assert service.stored("title") == ["new"]
+
+
+async def test_filters_with_one_id_get_through_if_they_set_different_fields(service, sharded):
+    service.plain_db.c.insert_one(ARTICLE)
+    ann, bob = ({"_id": 1, "editors": editor} for editor in ("ann", "bob"))
+    await done(sharded.bulk_write([assign(ann, title="old"), assign(bob, body="new")]))
+    assert service.plain_db.c.find_one() == {**ARTICLE, "body": "new"}
+
+
+async def test_one_id_under_two_shard_keys_names_two_documents(service, sharded):
+    service.plain_db.c.insert_many({"_id": 1, "k": k, "n": 0} for k in (1, 101))
+    requests = [assign({"k": 1, "_id": 1}, n=0), assign({"k": 101, "_id": 1}, n=5)]
+    await done(sharded.bulk_write(requests))
+    assert (service.stored("n"), service.proxy.hits) == ([0, 5], 1)
+
+
+@pytest.mark.parametrize("fault", ["cut", "close"], ids=["lost request", "lost reply"])
+async def test_first_upserts_into_a_new_database_are_resent(api, cluster, proxy, fault):
+    relay = proxy()
+    client = api.client(relay.uri(socketTimeoutMS=60_000), **cluster.root_login)
+    upsert = {"filter": {"k": 1}, "update": {"$inc": {"n": 1}}, "upsert": True}
+    for write, expected in (
+        (lambda collection: collection.update_one(**upsert), 1),
+        (lambda collection: collection.bulk_write([UpdateOne(**upsert)] * 2), 2),
+    ):
+        name = random_name("new")
+        relay.arm(command="update", mode=fault)
+        await done(write(client[name].c))
+        assert ([each["n"] for each in cluster.admin[name].c.find()], relay.hits) == ([expected], 1)
