@@ -7,7 +7,7 @@ import pytest
 from pymongo import UpdateOne
 
 from saferetry._base import backoff
-from tests.support import wait_until_idle
+from tests.support import CommandLog, wait_until_idle
 from tests.support.driving import done
 from tests.support.failpoints import fail_command
 from tests.support.store import short_backoff
@@ -104,3 +104,25 @@ async def test_lookups_leave_time_for_the_resend(
         with pymongo.timeout(timeout):
             await done(client[prices.database.name].prices.bulk_write(REQUESTS))
     assert (service.plain_db.prices.find_one()["n"], first.hits) == (7, 1)
+
+
+async def test_mongos_that_has_reported_a_copy_is_not_taken_for_dead_when_it_is_busy(
+    cluster, service, prices, login, failing_lookups
+):
+    class Listener(CommandLog):
+        def started(self, event):
+            super().started(event)
+            if event.command_name == "aggregate" and self.sends("aggregate") == 2:
+                stack.enter_context(failing_lookups(times=6, errorCode=262))
+
+    def choose_mongos(servers):
+        port = cluster.routers[1 if log.sends("update") else 0].port
+        return [each for each in servers if each.address[1] == port]
+
+    log = Listener()
+    options = {"appName": service.app.name, "socketTimeoutMS": 500, **login}
+    client = service.api.client(cluster.uri(), log, server_selector=choose_mongos, **options)
+    with slow_first_send(cluster, service, 3_000), ExitStack() as stack:
+        await done(client[prices.database.name].prices.bulk_write(REQUESTS))
+    wait_until_idle(cluster.shard_admins["b"], service.app.name)
+    assert service.plain_db.prices.find_one()["n"] == 7

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cached_property
 from typing import Any
 
 from pymongo import helpers_shared
@@ -15,7 +16,7 @@ from saferetry._driver.backend import backend_of, is_async
 from saferetry._driver.connection import Connection
 from saferetry._driver.explicit_session import ExplicitSession
 from saferetry._driver.operation import Operation
-from saferetry._driver.resend import Resend, UnsafeResendError
+from saferetry._driver.resend import Answers, Resend, UnsafeResendError
 from saferetry._driver.session import CommandObserver
 from saferetry._driver.types import Address, AnyClient, AnySession, Document
 
@@ -36,7 +37,8 @@ class DriverAttempt:
             an error comes from connecting or probing and says nothing about the operation.
         command: the latest command, for the observer to set.
         executions: how many sends of that command may have been executed, for the observer to set.
-        routers: the mongos that may be executing one of its commands, for the observer to set.
+        routers: the mongos that may be executing one of its commands, for the observer to set;
+            see `Resend.earlier_routers`.
         is_probing: whether the session's commands are probes and not the operation's own.
     """
 
@@ -63,7 +65,7 @@ class DriverAttempt:
         self._session.observer = observer
         self._wrapped_operation = operation
         self._make_safe = make_safe
-        self.routers: set[Address] = set()
+        self.routers: dict[Address, bool] = {}
         self._send = self._func
         self._needs_txn_number = self._retryable
         if not self._is_read:
@@ -89,7 +91,8 @@ class DriverAttempt:
 
     def resend_on(self, connection: Connection) -> Resend:
         """Return the latest command, as it would be sent again on a connection."""
-        return Resend(self._wrapped_operation, self.command, connection._raw, self.routers)
+        operation = self._wrapped_operation
+        return Resend(operation, self.command, connection._raw, self.routers, self._answers)
 
     def close(self) -> None:
         """Break the reference cycles, which would keep a cursor and its session alive."""
@@ -97,6 +100,10 @@ class DriverAttempt:
         self._func = None
         del self._make_safe
         self._last_error = None
+
+    @cached_property
+    def _answers(self) -> Answers:
+        return {}
 
     def _get_server(self) -> Any:
         self.was_sent = False

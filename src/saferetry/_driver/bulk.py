@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
+from functools import cached_property
 from operator import itemgetter
 from typing import Any, Literal, NamedTuple, TypeAlias
 
@@ -79,6 +80,17 @@ class Bulk(ABC):
     def only_deletes(self) -> bool:
         """Whether all its operations are deletes."""
         return all(kind in ("delete", _KINDS.index("delete")) for kind, _ in self._ops)
+
+    @property
+    def only_inserts(self) -> bool:
+        """Whether all its operations are inserts."""
+        return all(kind in ("insert", _KINDS.index("insert")) for kind, _ in self._ops)
+
+    @cached_property
+    def has_upsert(self) -> bool:
+        """Whether any of its operations is an upsert."""
+        inserts = ("insert", _KINDS.index("insert"))
+        return any(kind not in inserts and op.get("upsert") for kind, op in self._ops)
 
     @property
     def excluded_count(self) -> int:

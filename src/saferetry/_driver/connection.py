@@ -35,6 +35,11 @@ class Connection:
         return bool(self._raw.is_mongos or self._raw.service_id)
 
     @property
+    def is_load_balanced(self) -> bool:
+        """Whether a load balancer has chosen the mongos, and may choose another next time."""
+        return bool(self._raw.service_id)
+
+    @property
     def max_wire_version(self) -> int:
         """The newest wire protocol version that the server speaks."""
         return int(self._raw.max_wire_version)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeAlias
 
+import bson
 from pymongo.errors import PyMongoError
 
 from saferetry._base.error_codes import classify
@@ -14,12 +15,16 @@ from saferetry._driver.bulk import (
     Namespace,
     WriteOperation,
     raise_write_concern_error,
+    write_errors_in,
 )
 from saferetry._driver.connection import Connection
 from saferetry._driver.operation import CODEC_ERRORS, Operation
 from saferetry._driver.types import Address, Command, Document
 
 _BULK_WRITE_FIELDS = {"q": "filter", "u": "updateMods"}
+
+# Replies to probes, by the server (None for any mongos), the database and the encoded command.
+Answers: TypeAlias = dict[tuple[Address | None, str, bytes], Document]
 
 
 class UnsafeResendError(Exception):
@@ -34,13 +39,16 @@ class Resend:
         operation: the operation that it belongs to.
         command: the command as it was last sent.
         conn: the driver's connection on which it will be sent.
-        earlier_routers: the mongos that may still be executing it; shared by all its resends.
+        earlier_routers: the mongos that may still be executing it, each with whether it has been
+            seen to. Shared by all its resends.
+        answers: what probes have returned, and return again until this is cleared. Also shared.
     """
 
     operation: Operation
     command: Document
     conn: Any
-    earlier_routers: set[Address]
+    earlier_routers: dict[Address, bool]
+    answers: Answers
 
     @property
     def connection(self) -> Connection:
@@ -70,7 +78,7 @@ class Resend:
             bulk.substitute(bulk._raw.ops, bulk._raw.idx_offset + statement_id, entry)
 
     def probe(self, database: str, command: Command, *, same_txn_number: bool) -> Steps[Document]:
-        """Send a command that writes nothing, and return its reply.
+        """Return the reply to a command that writes nothing, from `answers` or from the server.
 
         Under the write's `txnNumber` it also has the write's concern. What the reply says about
         the session's history is then as durable as the write has to be.
@@ -82,11 +90,16 @@ class Resend:
         operation = self.operation
         if same_txn_number and "writeConcern" in self.command:
             command["writeConcern"] = self.command["writeConcern"]
+        codec = operation.codec_options.with_options(document_class=dict)
+        server = None if self.connection.is_mongos else self.connection.address
         try:
+            question = server, database, bson.encode(command, codec_options=codec)
+            if question in self.answers:
+                return self.answers[question]
             reply: Document = yield lambda: self.conn.command(
                 database,
                 command,
-                codec_options=operation.codec_options.with_options(document_class=dict),
+                codec_options=codec,
                 session=operation.session,
                 client=operation.client,
                 retryable_write=same_txn_number,
@@ -98,6 +111,8 @@ class Resend:
             raise UnsafeResendError(
                 f"the check that a retry is safe failed with {type(exc).__name__}"
             ) from exc
+        if not any(classify(error).may_pass for error in write_errors_in(reply)):
+            self.answers[question] = reply
         return reply
 
     @property

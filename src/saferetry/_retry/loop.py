@@ -47,10 +47,11 @@ from saferetry._driver.timeouts import enclosing_timeout, remaining_timeout
 from saferetry._driver.topology import STANDALONE_REMEDY
 from saferetry._driver.types import Address, AnySession, Command, Document
 from saferetry._retry.client_state import ClientState
-from saferetry._retry.deadlines.max_time import TimeLimit, may_be_limited
+from saferetry._retry.deadlines.max_time import TimeLimit, may_be_limited, needs_whole_budget
 from saferetry._retry.guard.multi_write import MultiWrite, multi_write_of, note_result
 from saferetry._retry.outcome import (
     has_written,
+    is_load_shedding,
     is_shard_failure,
     may_have_been_applied,
     was_rejected,
@@ -84,6 +85,8 @@ class RetryLoop(CommandObserver):
     _connection: Connection | None = None
     _first_sent = 0.0  # monotonic time
     _last_sent = 0.0  # monotonic time
+
+    _was_shed = False  # whether overload has kept the latest command or probe from having an effect
 
     _failures = 0
     _multi_write: MultiWrite | None = None
@@ -174,9 +177,12 @@ class RetryLoop(CommandObserver):
         """Refuse the repetition of a multi-document write, and inject `maxTimeMS`."""
         operation = self._operation
         attempt = self._attempt
+        self._was_shed = False
         if attempt.is_probing:
+            # Probes that are rejected use up the driver's retries, and hide what has caused them.
+            self._note_network_error(attempt.previous_error)
             if is_retryable:
-                self._inject_max_time(command, connection, is_resend=True)
+                self._inject_max_time(command, is_resend=True)
             return
         if operation.is_client_bulk and "bulkWrite" not in command:
             return  # the driver is reading the cursor of results
@@ -190,7 +196,7 @@ class RetryLoop(CommandObserver):
         attempt.was_sent = True
         attempt.command = command
         if operation.bulk is not None and connection.is_mongos:
-            attempt.routers.add(connection.address)
+            attempt.routers[connection.address] = False
         txn_number = command["txnNumber"] if is_retryable else 0
         is_resend = txn_number == self._txn_number
         attempt.executions = attempt.executions + 1 if is_resend and txn_number else 1
@@ -207,22 +213,26 @@ class RetryLoop(CommandObserver):
             # Before 5.0, the reply to a resent unordered insert omits its write errors.
             self._is_safe_to_resend &= connection.max_wire_version >= _WIRE_VERSION_5_0
         if self._limit.socket_timeout or current_deadline.get() is not None:
-            self._inject_max_time(command, connection, is_resend=is_resend)
+            at_least = self._least_time_for(command, connection)
+            self._inject_max_time(command, is_resend=is_resend, at_least=at_least)
 
     def on_reply(self, reply: Document) -> None:
         """Note what a reply proves, and interrupt a write whose reply decides nothing."""
         self._client_state.has_authenticated = True
         if self._attempt.is_probing:
+            self._was_shed = is_load_shedding(reply)
             return
         if self._multi_write:
             self._multi_write.on_reply(reply, is_mongos=self._is_mongos)
         if "errorLabels" in reply and was_rejected(reply):
             self._attempt.executions -= 1
+            self._was_shed = is_load_shedding(reply)
         if self._operation.bulk is None:
             if "writeErrors" in reply:
                 # The driver would raise only the rejection, whose cause may yet be rolled back.
                 raise_write_concern_error(reply)
             return
+        self._attempt.routers.clear()  # a mongos that has replied has finished
         is_in_doubt = "retriedStmtIds" in reply and self._is_order_in_doubt(reply["retriedStmtIds"])
         if self._limit.is_injected and _was_stopped(reply):
             raise ExecutionTimeout(
@@ -274,8 +284,11 @@ class RetryLoop(CommandObserver):
 
     def _make_resend_safe(self, resend: Resend) -> Steps[None]:
         """Refuse or rewrite the statements that the server would not deduplicate."""
-        yield from check_upserts(resend)
+        if not self._was_shed:  # the write may have run since, or a failover may have undone it
+            resend.answers.clear()
+        # This comes first, so that a call that declines the resend leaves no copy running.
         yield from check_no_copy_is_running(resend)
+        yield from check_upserts(resend)
         yield from self._commands[self._txn_number].prepare(resend)
 
     def _allow_for_timeouts(self) -> None:
@@ -283,28 +296,37 @@ class RetryLoop(CommandObserver):
         extended = self._first_sent + MIN_SOCKET_TIMEOUTS * self._limit.socket_timeout
         self._deadline = max(self._deadline, extended)
 
-    def _inject_max_time(
-        self, command: Command, connection: Connection, *, is_resend: bool
-    ) -> None:
+    def _least_time_for(self, command: Command, connection: Connection) -> float:
+        """Return the seconds until the call gives up, if the command must not be stopped sooner."""
+        bulk = self._operation.bulk
+        is_checked = self._attempt.executions > 1
+        if bulk is None or not needs_whole_budget(command, bulk, connection, is_checked=is_checked):
+            return 0.0
+        budget = max(self._retry_seconds, MIN_SOCKET_TIMEOUTS * self._limit.socket_timeout)
+        return budget - (self._last_sent - self._first_sent)
+
+    def _inject_max_time(self, command: Command, *, is_resend: bool, at_least: float = 0.0) -> None:
         self._limit.begin(command)
         # Without a resend to complete it, a write that is stopped could stay partly applied.
         if not (self._retry_seconds and self._is_safe_to_resend):
             return
-        if may_be_limited(command, self._operation, connection, is_resend=is_resend):
-            self._limit.inject(command)
+        if may_be_limited(command, self._operation, is_resend=is_resend):
+            self._limit.inject(command, at_least=at_least)
 
     def _prepare_for_slow_write(self, *, was_stopped: bool) -> Steps[None]:
         """Reap what may block a timed-out write, and raise its socket wait and so its limit.
 
         A write that the server has stopped gets all the remaining time, but returns once when an
         idle transaction may be reaped. The wait only doubles after silence, which may mean a lost
-        reply, and as long as the reaper has not had its chance.
+        reply, and as long as the reaper has not had its chance. Finding a copy on a mongos again
+        and again does not count as further timeouts.
         """
         blocked_seconds = clock.monotonic() - self._started
         has_reaped = yield from reap_abandoned(self._operation.client, blocked_seconds)
         if not self._limit.is_injected:
             return
-        available = self._remaining
+        is_waiting_for_copy = self._attempt.routers and not self._attempt.was_sent
+        available = self._limit.longer_wait if is_waiting_for_copy else self._remaining
         at_once = was_stopped and has_reaped
         if at_once and (until_reap := self._started + MAX_IDLE_OTHER_APP - clock.monotonic()) > 0:
             available = min(available, (until_reap + _REAP_MARGIN) / MAX_TIME_RATIO)
@@ -320,9 +342,8 @@ class RetryLoop(CommandObserver):
             timeout = NetworkTimeout(f"exceeded {limit} and was stopped on the server")
             timeout.__cause__ = exc
             exc = timeout
-        for error in (unwrap(self._attempt.previous_error or exc), exc):
-            if isinstance(error, ConnectionFailure):
-                self._network_error = error
+        self._note_network_error(self._attempt.previous_error)
+        self._note_network_error(exc)
         if isinstance(exc, NetworkTimeout) and self._attempt.was_sent:
             self._allow_for_timeouts()
         should_retry = self._should_retry(exc)
@@ -338,6 +359,13 @@ class RetryLoop(CommandObserver):
                 return
         is_servers_answer = self._attempt.was_sent and not should_retry
         yield from self._give_up(exc if is_servers_answer else self._network_error or exc)
+
+    def _note_network_error(self, exc: PyMongoError | None) -> None:
+        error = None if exc is None else unwrap(exc)
+        if isinstance(error, ConnectionFailure):
+            self._network_error = error
+        if isinstance(error, NetworkTimeout) and self._attempt.routers:
+            self._allow_for_timeouts()  # the call must outlast the limit of a copy on a mongos
 
     def _wait_for_server(self, exc: PyMongoError) -> Steps[bool]:
         """Return whether a server became available before the deadline."""

@@ -12,6 +12,7 @@ from pymongo.errors import (
 )
 
 from saferetry._base.error_codes import (
+    OVERLOAD_CODES,
     OVERLOADED_LABEL,
     RETRYABLE_LABEL,
     Code,
@@ -40,6 +41,13 @@ def was_rejected(reply: Document) -> bool:
     return "NoWritesPerformed" in labels or (
         OVERLOADED_LABEL in labels and RETRYABLE_LABEL in labels
     )
+
+
+def is_load_shedding(reply: Document) -> bool:
+    """Return whether a reply has errors, all of which say that a server or shard is overloaded."""
+    codes = [error.code for error in write_errors_in(reply)] or [reply.get("code")]
+    is_overloaded = OVERLOADED_LABEL in reply.get("errorLabels", ())
+    return "writeConcernError" not in reply and (is_overloaded or OVERLOAD_CODES.issuperset(codes))
 
 
 def has_written(bulk: Bulk) -> bool:

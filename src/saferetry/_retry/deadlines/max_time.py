@@ -10,10 +10,12 @@ from typing import TypeVar
 
 from saferetry._base.deadline import MAX_TIME_RATIO, capped, current_deadline
 from saferetry._base.steps import Steps
+from saferetry._driver.bulk import Bulk
 from saferetry._driver.connection import Connection
 from saferetry._driver.operation import Operation
 from saferetry._driver.types import Command, Document
 from saferetry._driver.waits import socket_wait
+from saferetry._retry.resend.reordering import depends_on_order
 
 T = TypeVar("T")
 
@@ -61,9 +63,17 @@ class TimeLimit:
         self.is_applications = "maxTimeMS" in command
         self.is_injected = False
 
-    def inject(self, command: Command) -> None:
-        """Limit that command, unless the application has, or its reply is awaited for ever."""
+    def inject(self, command: Command, *, at_least: float = 0.0) -> None:
+        """Limit that command, unless the application has, or its reply is awaited for ever.
+
+        Args:
+            command: the command that was passed to `begin`.
+            at_least: the seconds for which the call waits for the command to end, even after a
+                socket timeout. A deadline still caps them.
+        """
         wait: float | None = self.longer_wait or self.socket_timeout
+        if wait and wait < at_least:
+            wait = at_least
         if current_deadline.get() is not None:
             uncapped, wait = wait, capped(wait)
             self.is_from_deadline = wait != uncapped
@@ -90,16 +100,32 @@ class TimeLimit:
             return (yield from steps)
 
 
-def may_be_limited(
-    command: Document, operation: Operation, connection: Connection, *, is_resend: bool
-) -> bool:
+def may_be_limited(command: Document, operation: Operation, *, is_resend: bool) -> bool:
     """Return whether the server may stop a retryable command outside a transaction."""
-    if operation.is_read:
-        return not is_resend and has_single_reply(command, operation.name)
-    if operation.bulk is None or is_resend or not connection.is_mongos:
+    return not operation.is_read or (not is_resend and has_single_reply(command, operation.name))
+
+
+def needs_whole_budget(
+    command: Document, bulk: Bulk, connection: Connection, *, is_checked: bool
+) -> bool:
+    """Return whether a resend might be unable to finish a bulk command that is stopped halfway.
+
+    Through mongos, an ordered write's history may have a gap that cannot be settled, and an upsert
+    may lack the shard key. Neither is examined in advance, which would slow down healthy calls.
+
+    Args:
+        command: one command of the bulk write.
+        bulk: the bulk write.
+        connection: where the command will be sent.
+        is_checked: whether it is a resend, whose upserts are known to have the shard key.
+    """
+    if not (connection.is_mongos and depends_on_order(command)):
+        return False
+    may_have_gap = bulk.is_ordered and bulk.size > 1 and not bulk.only_inserts
+    # Behind a load balancer a resend cannot wait for the copy, and the two could reorder the write.
+    if may_have_gap and not connection.is_load_balanced:
         return True
-    # If an upsert lacks the shard key, no resend could complete a batch that was stopped halfway.
-    return not any(write.statement.get("upsert") for write in operation.bulk.writes)
+    return not is_checked and bulk.has_upsert
 
 
 def has_single_reply(command: Document, operation_name: str) -> bool:

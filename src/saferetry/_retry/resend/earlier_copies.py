@@ -29,23 +29,28 @@ _MAX_LOOKUPS = 3  # in a row without an answer
 def check_no_copy_is_running(resend: Resend) -> Steps[None]:
     """Ask each mongos that has had the command whether it has finished.
 
-    One that cannot be reached, or misses several lookups in a row, has probably died together with
-    its copy, and is not asked again.
+    One that cannot be selected has probably died together with its copy, and is not asked again.
+    The same goes for one that misses several lookups in a row, unless it has already reported the
+    copy: over a long wait, a mongos that is merely busy is bound to miss some.
 
     Raises:
         NetworkTimeout: one has not, so the resend must be tried later.
     """
-    for address in list(resend.earlier_routers):
-        if not (yield from _is_running_on(address, resend)):
-            resend.earlier_routers.discard(address)
+    for address, was_seen in list(resend.earlier_routers.items()):
+        is_running = yield from _is_running_on(address, resend)
+        if is_running or (is_running is None and was_seen):
+            resend.earlier_routers[address] = True
+        else:
+            del resend.earlier_routers[address]
     if resend.earlier_routers:
         # Under `timeoutMS` the driver retries without a backoff. Any other network error would make
         # it close all its connections to the server.
         yield bounded_sleep(backoff.OPERATION.after(1))
-        raise NetworkTimeout("an earlier send of this write is still running on a mongos")
+        raise NetworkTimeout("a mongos was still running an earlier send of this write")
 
 
-def _is_running_on(address: Address, resend: Resend) -> Steps[bool]:
+def _is_running_on(address: Address, resend: Resend) -> Steps[bool | None]:
+    """Return whether a mongos has a copy; None if it has missed all lookups."""
     # The lookup may use the write's session itself.
     query = {"lsid.id": resend.command["lsid"]["id"], "command.aggregate": {"$exists": False}}
     operations = {"localOps": True, "idleSessions": False}  # mongos lists ended transactions too
@@ -59,7 +64,7 @@ def _is_running_on(address: Address, resend: Resend) -> Steps[bool]:
         return (yield from _finds_copy(resend.operation.client, command, address))
 
 
-def _finds_copy(client: AnyClient, command: Command, address: Address) -> Steps[bool]:
+def _finds_copy(client: AnyClient, command: Command, address: Address) -> Steps[bool | None]:
     """Repeat a lookup that fails, because a busy mongos is the likeliest to have a copy."""
     for failures in range(_MAX_LOOKUPS):
         if failures:
@@ -70,10 +75,10 @@ def _finds_copy(client: AnyClient, command: Command, address: Address) -> Steps[
             with pymongo.timeout(_LOOKUP_TIMEOUT):
                 reply = yield from admin_command(client, command, address)
         except ServerSelectionTimeoutError:
-            break
+            return False
         except PyMongoError as exc:
             if not (exc.timeout or classify(exc).may_pass):
-                break
+                return False
         else:
             return bool(reply["cursor"]["firstBatch"])
-    return False
+    return None
