@@ -60,7 +60,7 @@ class Event:
         app: the app's name, or None outside a handler.
         handler: the handler's name, or outside a handler the operation's, such as "insert".
         seconds: the time since the operation or the handler's call began; for "contended", the
-            time for which the call has waited.
+            time for which the call has waited, including its tries in vain.
         code: the server's error code, if there is one.
         error: the type of the error, such as "NetworkTimeout".
         collection: for "contended", the full name of the collection, such as "shop.stock".

@@ -16,8 +16,8 @@ from typing import Any, cast
 from pymongo.errors import OperationFailure, PyMongoError
 
 from saferetry import events
-from saferetry._base import backoff, clock
-from saferetry._base.deadline import bounded_sleep, check_deadline, time_left
+from saferetry._base import clock
+from saferetry._base.deadline import check_deadline, time_left
 from saferetry._base.error_codes import (
     TRANSACTION_LIMITS,
     Code,
@@ -29,6 +29,7 @@ from saferetry._driver.binding import bound_session, transaction_of
 from saferetry._driver.types import AnyClient, Document
 from saferetry._idempotency.attempt import Attempt, DivergingReplays
 from saferetry._idempotency.confirmation import Confirmation, needs_confirmation
+from saferetry._idempotency.crowding import note_batch
 from saferetry._idempotency.invocation import Fallback, Invocation
 from saferetry._idempotency.model import (
     AlreadyCompletedError,
@@ -54,9 +55,9 @@ def run_once(invocation: Invocation, store: RecordStore) -> Steps[Any]:
     """Run a call unless it is complete, and return its new or stored result."""
     session = bound_session(store.client)
     if session is None:
-        timeout = invocation.handler.timeout
-        with deadline_for(store.client, units=invocation.message_count, timeout=timeout):
-            return (yield from Executor(invocation, store).run())
+        messages = invocation.message_count
+        with deadline_for(store.client, units=messages, timeout=invocation.handler.timeout):
+            return (yield from Executor(invocation, store).run(is_batch=messages > 1))
     transaction = transaction_of(session)
     if not isinstance(transaction, Transaction):
         raise TransactionUsageError(
@@ -103,10 +104,10 @@ class Executor:
         self._may_have_committed = False
         self._callers_error = sys.exception()
 
-    def run(self) -> Steps[Any]:
+    def run(self, *, is_batch: bool = False) -> Steps[Any]:
         """Run the handler until its effects are committed, and return its result."""
         try:
-            return (yield from self._run())
+            result = yield from self._run()
         except BaseException as exc:
             self._invocation.restore_arguments()
             if isinstance(exc, Exception):
@@ -114,6 +115,9 @@ class Executor:
             raise
         finally:
             self._budget.contention.release(self._budget)
+        if is_batch:
+            note_batch(self._identity, self._started, self._budget.contention, is_done=True)
+        return result
 
     def _run(self) -> Steps[Any]:
         needs_backoff = False
@@ -268,7 +272,7 @@ class Executor:
         """Return a wait that scales with the lost attempt, so that slow handlers spread out."""
         lost = min(self._last_attempt_seconds, self._budget.remaining)
         attempt = max(1, self._attempts) + failed_lookups
-        return bounded_sleep(backoff.TRANSACTION.stretched_by(lost).after(attempt))
+        return self._budget.contention.pause_before_rerun(self._retried_error, attempt, lost)
 
     def _with_unknown_outcome(self, exc: BaseException) -> BaseException:
         """Return the error for the caller, with a note that the call can be repeated."""

@@ -1,5 +1,12 @@
 """How a call behaves at a document that others write too: it takes its turn, then backs off.
 
+Calls of one client wait for each other in `queues`. Calls of different processes know nothing of
+each other, so each backs off and tries again. Exponential backoff alone would be unfair: a newcomer
+tries again after a millisecond and the oldest call after up to a second, so the oldest would hardly
+ever find the document free. The backoff therefore shrinks again once a call has waited for long,
+to about seven tries a second. That bound also holds behind a transaction that is stuck. If the
+tries themselves are slow, as on a struggling server, they stay further apart.
+
 The server does not say which document a write has conflicted on, so documents are told apart by
 the write's filter. A wrong guess costs only time.
 """
@@ -18,8 +25,8 @@ from pymongo.errors import OperationFailure
 from saferetry import events
 from saferetry._base import backoff, clock
 from saferetry._base.deadline import bounded_sleep
-from saferetry._base.error_codes import Code
-from saferetry._base.steps import Steps
+from saferetry._base.error_codes import Code, code_of
+from saferetry._base.steps import Sleep, Steps
 from saferetry._driver.bulk import Namespace, WriteOperation
 from saferetry._driver.operation import CODEC_ERRORS, Operation
 from saferetry._driver.resend import all_writes_of
@@ -33,6 +40,8 @@ if TYPE_CHECKING:
 # The seconds for which a call that waits for one document keeps others free for itself. They double
 # each time that it gives them up, so that it gets all at once in the end.
 _PATIENCE = 0.1
+_LONG_WAIT = 1.0  # seconds lost to conflicts, after which `backoff.LONG_CONFLICT` limits each wait
+_PAUSE_PER_TRY = 6  # that limit is at least this multiple of the time that the last try has taken
 
 
 class DocumentKey(NamedTuple):
@@ -85,11 +94,15 @@ class Contention:
     Attributes:
         seconds_waited: the time that it has spent in queues and backing off.
         seconds_behind_others: the part of it in queues where no call had the same key.
+        seconds_in_vain: the time that it has spent on statements which a conflict has ended.
+        collections: the full names of those in which it has waited, once it has been released.
         awaited_by_rerun: the documents for which the next statement must wait first.
     """
 
     seconds_waited = 0.0
     seconds_behind_others = 0.0
+    seconds_in_vain = 0.0
+    collections: frozenset[str] = frozenset()
     awaited_by_rerun: Documents = frozenset()
     _has_head_start = False
     _turn: Turn | None = None
@@ -97,8 +110,20 @@ class Contention:
     _is_rerun = False
     _has_lost_turn = False
     _reported_seconds = 0.0
+    _seconds_lost_earlier = 0.0
+    _last_try_seconds = 0.0
+    _unqueued: frozenset[Namespace] = frozenset()  # where it has met conflicts without a turn
     _patience = _PATIENCE
     _blocked_statement: tuple[float, float] | None = None  # when it began, and was first blocked
+
+    @property
+    def seconds_lost(self) -> float:
+        """All the time that others' documents have cost the call."""
+        return self.seconds_waited + self.seconds_in_vain
+
+    def carry_on_from(self, earlier: Contention) -> None:
+        """Count the wait of an interrupted call for the same work, so that it is no newcomer."""
+        self._seconds_lost_earlier = earlier._seconds_lost_earlier + earlier.seconds_lost
 
     def stop_if_queued(
         self,
@@ -134,9 +159,18 @@ class Contention:
         if not written.exclude_from(turn.documents):
             QUEUES.on_written(turn)
 
+    def on_try_in_vain(self, seconds: float) -> None:
+        """Note how long a statement has taken that must now wait, including its abort."""
+        self.seconds_in_vain += seconds
+        self._last_try_seconds = seconds
+
     def on_conflict(self, documents: Documents) -> None:
         """Note that another transaction has got in the way at these documents."""
         QUEUES.on_conflict(documents, self._turn)
+
+    def on_conflict_without_replay(self, operation: Operation) -> None:
+        """Note a conflict of a transaction that cannot be replayed, and so joins no queue."""
+        self._unqueued |= frozenset(operation.namespaces)
 
     def on_commit(self) -> None:
         """Note that the commit is about to be sent."""
@@ -221,11 +255,33 @@ class Contention:
                 self._has_lost_turn = True  # the other queues move, but this call does not
             level = QUEUES.backoff_level(self._turn, was_too_short=self._has_backed_off)
         self._has_backed_off = True
-        sleep = bounded_sleep(backoff.WRITE_CONFLICT.after(level))
-        self.seconds_waited += sleep.seconds
-        yield sleep
+        yield self._pause(backoff.WRITE_CONFLICT.after(level), self._last_try_seconds)
         if self._turn is not None:
             self._turn.working_since = clock.monotonic()
+
+    def pause_before_rerun(
+        self, error: BaseException | None, attempt: int, attempt_seconds: float = 0.0
+    ) -> Sleep:
+        """Return the backoff before a rerun. After a write conflict, it is part of the call's wait.
+
+        Args:
+            error: the cause of the rerun.
+            attempt: the number of the attempt that has failed.
+            attempt_seconds: how long that has taken, so that slow handlers spread out.
+        """
+        seconds = backoff.TRANSACTION.stretched_by(attempt_seconds).after(attempt)
+        has_met_conflict = self._turn is not None or bool(self._unqueued)
+        if has_met_conflict and code_of(error) == Code.WRITE_CONFLICT:
+            return self._pause(seconds, attempt_seconds)
+        return bounded_sleep(seconds)
+
+    def _pause(self, seconds: float, try_seconds: float) -> Sleep:
+        """Return a wait for another process, cut short if the call has waited long by its end."""
+        until_long = max(0.0, _LONG_WAIT - self._seconds_lost_earlier - self.seconds_lost)
+        longest = until_long + max(backoff.LONG_CONFLICT.after(), _PAUSE_PER_TRY * try_seconds)
+        sleep = bounded_sleep(min(seconds, longest))
+        self.seconds_waited += sleep.seconds
+        return sleep
 
     def blocked_since(self, started: float) -> float:
         """Return since when a statement that began at this time has seen nobody make progress."""
@@ -260,18 +316,23 @@ class Contention:
             budget: the call's budget.
             has_finished: whether the call has got through, so that those behind it make progress.
         """
-        turn = self._turn
-        if turn is None:
-            return
-        QUEUES.withdraw(turn, has_finished=has_finished)
-        self._turn = None
-        self.awaited_by_rerun = frozenset()
-        self._has_head_start = self._is_rerun = False
-        seconds = self.seconds_waited - self._reported_seconds
-        self._reported_seconds = self.seconds_waited
+        namespaces, self._unqueued = self._unqueued, frozenset()
+        if (turn := self._turn) is not None:
+            QUEUES.withdraw(turn, has_finished=has_finished)
+            self._turn = None
+            self.awaited_by_rerun = frozenset()
+            self._has_head_start = self._is_rerun = False
+            namespaces |= _namespaces_of(turn.documents)
+        if namespaces:
+            self._report(budget, frozenset(map(".".join, namespaces)))
+
+    def _report(self, budget: RetryBudget, collections: frozenset[str]) -> None:
+        self.collections |= collections
+        seconds = self.seconds_lost - self._reported_seconds
+        self._reported_seconds = self.seconds_lost
         label = budget.log.label
         if label is not None and events.is_observed("contended"):
-            for collection in sorted(map(".".join, _namespaces_of(turn.documents))):
+            for collection in sorted(collections):
                 events.emit(
                     "contended",
                     app=label.app,

@@ -8,6 +8,7 @@ handler continues as it would without a transaction, and runs again only if a re
 from __future__ import annotations
 
 import logging
+import math
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -94,6 +95,7 @@ class StatementSender(CommandObserver):
         self._written = WrittenDocuments()
         self._senders: set[object] = set()  # the threads or tasks whose commands are expected
         self._cursors = ServerCursors(session.client)
+        self._backoff_ended_at = -math.inf
         self._search: RejectionSearch | None = None  # for the bulk write in flight
         observe(session, self)
 
@@ -257,7 +259,12 @@ class StatementSender(CommandObserver):
         self._budget.on_backoff()
         if documents := self._documents_behind(exc):
             yield from self._wait_for_documents(documents, exc, attempt, started)
-            return
+        else:
+            yield from self._wait_for_server(exc, attempt, started)
+        self._backoff_ended_at = clock.monotonic()
+
+    def _wait_for_server(self, exc: BaseException, attempt: int, started: float) -> Steps[None]:
+        """Back off after an error that is not a conflict at known documents."""
         yield from self._restart()  # frees a pinned connection, which the reaper may need
         self._is_restarted = True
         self._budget.log.on_retry(exc, attempt, started)
@@ -294,6 +301,8 @@ class StatementSender(CommandObserver):
         # A statement that arrives after the abort could block the calls that this one waits for.
         self._cleanup.disown()
         budget = self._budget
+        tried_at = max(started, self._backoff_ended_at)
+        budget.contention.on_try_in_vain(clock.monotonic() - tried_at)
         has_met_lock = not isinstance(exc, QueuedWriteError)
         if has_met_lock:
             budget.contention.on_conflict(documents)
@@ -475,6 +484,8 @@ class StatementSender(CommandObserver):
             return False
         if code == Code.WRITE_CONFLICT:
             self._budget.extend_for_contention()
+            if not self._log.can_replay:
+                self._budget.contention.on_conflict_without_replay(operation)
         if not (self._log.can_replay and self._budget.remaining):
             self._lifecycle.doom(exc, retry=True)
         return self._lifecycle.abort_reason is None

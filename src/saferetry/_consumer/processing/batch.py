@@ -186,7 +186,7 @@ class MessageBatch:
         if self._snapshot is None:
             messages = [message for each in self.deliveries for message in each.messages]
             self._snapshot = MessageSnapshot(messages, map(headers_of, messages))
-        started_at = clock.monotonic()
+        started_at = _working_time()
         for index, delivery in enumerate(self.deliveries):
             self.current_index = index
             argument = delivery.argument
@@ -201,7 +201,7 @@ class MessageBatch:
                     "so its body has not run"
                 )
             self.next_offset = offset_of(delivery.messages[-1]) + 1
-            if clock.monotonic() - started_at > _MAX_DURATION:
+            if _working_time() - started_at > _MAX_DURATION:
                 break
 
         transaction = current_transaction.get()
@@ -213,3 +213,15 @@ class MessageBatch:
                 yield from transaction.join()
             transaction.staged.close()
         return self.next_offset if transaction.has_touched_data else None
+
+
+def _working_time() -> float:
+    """Return a monotonic time that stands still while the batch waits for others' documents.
+
+    A batch holds no locks then. If that time counted, each batch that had waited would end after
+    one message, and more workers would only make more transactions.
+    """
+    transaction = current_transaction.get()
+    if not isinstance(transaction, Transaction):
+        return clock.monotonic()
+    return clock.monotonic() - transaction.budget.contention.seconds_lost

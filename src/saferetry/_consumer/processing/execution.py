@@ -9,7 +9,7 @@ from confluent_kafka import Message
 from pymongo.errors import ConnectionFailure
 
 from saferetry import events
-from saferetry._base import backoff, clock
+from saferetry._base import clock
 from saferetry._base.error_codes import classify
 from saferetry._consumer.processing.batch import Delivery, MessageBatch
 from saferetry._consumer.processing.buffered_attempts import BufferedAttempts, Unbuffer
@@ -17,6 +17,7 @@ from saferetry._consumer.topic import Topic
 from saferetry._driver.types import AnyClient
 from saferetry._idempotency.attempt import Attempt, DivergingReplays
 from saferetry._idempotency.confirmation import Confirmation, needs_confirmation
+from saferetry._idempotency.crowding import note_batch
 from saferetry._idempotency.model import (
     Committed,
     CompletionStore,
@@ -72,6 +73,7 @@ class YieldingBudget(RetryBudget):
         history.longest_transaction = past.longest_transaction
         history.indexed_by = past.indexed_by
         history.blocked_before = past.blocked_before + (PATIENCE if earlier.is_cancelled else 0.0)
+        self.contention.carry_on_from(earlier.contention)
 
     def on_backoff(self) -> None:
         """Start to count, unless the statement has failed before."""
@@ -194,6 +196,9 @@ class BatchExecutor:
             outcome = self._execute(batch, store)
         finally:
             budget.contention.release(budget)
+        if self.topic.max_batch_size > 1:
+            is_done = isinstance(outcome, Committed)
+            note_batch(batch.identity, self._started_at, budget.contention, is_done=is_done)
         if isinstance(outcome, Retry) and (budget.is_cancelled or budget.remaining):
             # The attempts of an outage are not the message's, and must not lengthen its backoff.
             attempts = 0 if classify(outcome.error).is_infrastructure else batch.attempts
@@ -239,8 +244,9 @@ class BatchExecutor:
             if len(batch.deliveries) > 1 or not self._may_rerun(outcome.error, first_failed_at):
                 return outcome
             self.emit("again", outcome.error)
-            if not self._budget.contention.take_head_start():
-                clock.sleep(backoff.TRANSACTION.after(batch.attempts))
+            contention = self._budget.contention
+            if not contention.take_head_start():
+                clock.sleep(contention.pause_before_rerun(outcome.error, batch.attempts).seconds)
 
     def cancel(self) -> None:
         """Let the attempt in flight finish unless it has to wait, but not rerun. Thread-safe."""
