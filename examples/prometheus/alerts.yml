@@ -169,9 +169,11 @@ groups:
           summary: "{{ $labels.app }} has {{ $value }} parked after-commit calls"
           runbook: docs/runbook.md#saferetrycallsparked
 
-      # On average, more than one call is waiting.
+      # On average more than one call is waiting, or one process waits for half of the time.
       - alert: SaferetryContention
-        expr: sum by (app, collection) (rate(saferetry_contention_seconds_sum[5m])) > 1
+        expr: |
+          sum by (app, collection) (rate(saferetry_contention_seconds_sum[5m])) > 1
+          or max by (app, collection) (rate(saferetry_contention_seconds_sum[5m])) > 0.5
         for: 15m
         labels:
           severity: warning

@@ -260,3 +260,17 @@ tests:
             exp_annotations:
               summary: Calls of shop wait for documents in shop.stock
               runbook: docs/runbook.md#saferetrycontention
+
+  - name: a loop that waits for most of its time, which is never more than one call
+    interval: 1m
+    input_series:
+      - series: saferetry_contention_seconds_sum{app="shop", handler="add", collection="shop.stock"}
+        values: 0+50x30
+    alert_rule_test:
+      - alertname: SaferetryContention
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: warning, app: shop, collection: shop.stock}
+            exp_annotations:
+              summary: Calls of shop wait for documents in shop.stock
+              runbook: docs/runbook.md#saferetrycontention
