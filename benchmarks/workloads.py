@@ -89,5 +89,20 @@ def _expected_orders(numbers: range) -> dict[str, list[Document]]:
     return {"orders": [_order(number) for number in numbers]}
 
 
+def _count_order(database: Database, message: Message) -> None:
+    _upsert_order(database, message)
+    database.totals.update_one({"_id": "orders"}, {"$inc": {"n": 1}}, upsert=True)
+
+
+def _count_orders(database: Database, messages: list[Message]) -> None:
+    _upsert_orders(database, messages)
+    database.totals.update_one({"_id": "orders"}, {"$inc": {"n": len(messages)}}, upsert=True)
+
+
+def _expected_total(numbers: range) -> dict[str, list[Document]]:
+    return {**_expected_orders(numbers), "totals": [{"_id": "orders", "n": len(numbers)}]}
+
+
 SALE = Workload("insert and $inc", _store_sale, _store_sales, _expected_sales)
 UPSERT = Workload("one upsert", _upsert_order, _upsert_orders, _expected_orders)
+TOTAL = Workload("one shared total", _count_order, _count_orders, _expected_total)

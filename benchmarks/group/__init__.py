@@ -1,0 +1,1 @@
+"""Consumer groups of several processes, whose batches may write the same documents."""
