@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import copy
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from saferetry._kafka.messages import headers_of
+from saferetry._values.copying import DeepCopier
 
 if TYPE_CHECKING:
     import confluent_kafka
@@ -39,7 +39,7 @@ class Message(Generic[T_co]):
         return f"<Message {self.topic()}/{self.partition()}/{self.offset()}>"
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Message[T_co]:
-        return Message(self.raw_message, copy.deepcopy(self._value, memo))
+        return Message(self.raw_message, DeepCopier(memo).copy(self._value))
 
     def value(self) -> T_co | None:
         """Return the decoded value, or None for a tombstone."""

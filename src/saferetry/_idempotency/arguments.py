@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
-import copy
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from bson import SON, ObjectId
 
 from saferetry._driver.topology import namespace_of
+from saferetry._idempotency.changes import ChangeWatch
 from saferetry._idempotency.odm import DocumentSnapshot
 from saferetry._identity.canonical import too_deep
-from saferetry._identity.messages import MessageSnapshot, is_consumer, message_of
+from saferetry._identity.messages import (
+    MessageSnapshot,
+    attribute_of,
+    is_consumer,
+    message_of,
+    unwrap,
+)
 from saferetry._identity.polled_batch import forget_decoded_body, is_wrapped_batch
-from saferetry._values.models import is_model
+from saferetry._values.copying import DeepCopier
+from saferetry._values.models import is_instance, is_model
 from saferetry._values.serialization import SCALAR_TYPES
 
 T = TypeVar("T")
@@ -29,14 +36,20 @@ _RESTORED_IN_PLACE = (dict, OrderedDict, defaultdict, SON, list, deque)
 
 
 @dataclass(frozen=True, slots=True)
-class _MessageCopy:
-    """The saved form of an immutable message with mutable parts, such as kafka-python's."""
+class _PlainCopy:
+    """The saved form of what is copied whether or not it looks like a message.
 
-    message: object
+    That is a payload, or an immutable message with mutable parts, such as kafka-python's.
+    """
+
+    value: object
 
 
 class ArgumentSnapshot:
     """The arguments as they were before the first attempt.
+
+    Dicts, lists and models are reset in place. Any other object is replaced with a copy of its
+    former self if an attempt has changed it, and otherwise stays itself.
 
     Args:
         arguments: the call's arguments, by parameter name.
@@ -52,7 +65,8 @@ class ArgumentSnapshot:
         self, arguments: Mapping[str, Any], instance: object, models: Iterable[object] = ()
     ) -> None:
         self.odm = DocumentSnapshot()
-        self._originals = self._copier = _Copier(self.odm.documents)
+        self._originals = _WatchingCopier(self.odm.documents)
+        self._copier: _Copier = self._originals
         for model in models:
             self.odm.add(model, self._copy)
         if instance is not None:
@@ -116,7 +130,7 @@ class ArgumentSnapshot:
             self.odm.search(value)
             if self._save_payloads(value):
                 return self._copy(value)
-            return _MessageCopy(self._copier.deep_copy(value))
+            return _PlainCopy(self._copier.deep_copy(value))
         if id(value) not in self._containers:
             saved: dict[Any, Any] = {}
             self._containers[id(value)] = (value, saved)  # first, because it may contain itself
@@ -137,23 +151,31 @@ class ArgumentSnapshot:
         message = message_of(value)
         if message is None:
             return True
-        raw_message = getattr(value, "raw_message", value)
+        raw_message = unwrap(value)
         self._messages.append(MessageSnapshot([raw_message], [message.headers]))
         for field in ("key", "value"):
             payload = getattr(message, field)
-            if is_model(payload):
-                self.odm.add(payload, self._copy)
-            elif message_of(payload) is not None:
-                continue  # a test's `Mock`, whose key and value are further ones without end
-            elif (saved := self._save(payload)) is not payload:
+            if (saved := self._save_payload(payload)) is not payload:
                 if (replace := _setter_of(raw_message, field)) is None:
                     return False
                 self._payloads.append((replace, saved))
         return True
 
+    def _save_payload(self, payload: object) -> object:
+        if is_model(payload):
+            self.odm.add(payload, self._copy_member)
+            return payload
+        if is_instance(payload, "unittest.mock", "NonCallableMock"):
+            return payload  # it looks like a message, whose key and value are further ones
+        if not _invents_attributes(payload):
+            return self._save(payload)
+        self.odm.search(payload)
+        saved = self._copier.deep_copy(payload)
+        return payload if saved is payload else _PlainCopy(saved)
+
     def _fresh(self, saved: Any) -> Any:
-        if isinstance(saved, _MessageCopy):
-            return self._copier.deep_copy(saved.message)
+        if isinstance(saved, _PlainCopy):
+            return self._copier.deep_copy(saved.value)
         forget_decoded_body(saved)
         if type(saved) is tuple:
             return tuple(map(self._fresh, saved))
@@ -162,9 +184,18 @@ class ArgumentSnapshot:
     def _copy(self, value: T) -> T:
         return self._copier.copy(value)
 
+    def _copy_member(self, member: T) -> T:
+        """Copy a member of a payload's model."""
+        return self._copier.deep_copy(member) if _invents_attributes(member) else self._copy(member)
+
     def copy(self, value: T) -> T:
         """Return a copy of a value that still holds the caller's own ODM documents."""
         return copy_if_possible(value, keep=self.odm.documents)
+
+
+def _invents_attributes(value: object) -> bool:
+    """Return whether asking a value for a message's attributes would run its class's code."""
+    return hasattr(type(value), "__getattr__") and namespace_of(value) is None
 
 
 def _setter_of(message: object, field: str) -> Callable[[object], None] | None:
@@ -207,6 +238,7 @@ class _Copier:
         self._keep = keep
         self._kept = 0
         self._memo: dict[int, Any] = {}
+        self._deep = DeepCopier(self._memo)
 
     def copy(self, value: T) -> T:
         """Return a deep copy, or the value itself if it cannot or should not be copied."""
@@ -214,7 +246,7 @@ class _Copier:
             return value
         # A typed message copies just its value, which the handler may modify.
         is_message = message_of(value) is not None or is_wrapped_batch(value)
-        is_opaque_message = is_message and not hasattr(value, "__deepcopy__")
+        is_opaque_message = is_message and attribute_of(value, "__deepcopy__") is None
         if is_opaque_message or is_consumer(value) or namespace_of(value) is not None:
             return value  # these may refer to a consumer or a client
         return self.deep_copy(value)
@@ -227,13 +259,36 @@ class _Copier:
             self._kept = len(self._keep)
         size = len(self._memo)
         try:
-            return copy.deepcopy(value, self._memo)
+            return cast("T", self._deep.copy(value))
         except Exception:  # noqa: BLE001 - an object such as a service is passed as it is
             while len(self._memo) > size:  # these copies may be incomplete
                 self._memo.popitem()
             return value
 
-    def for_its_copies(self, originals: Mapping[int, object]) -> _Copier:
-        """Return a copier for this one's copies, in which these originals take their own place."""
+
+class _WatchingCopier(_Copier):
+    """A copier that can tell later which of the originals have changed."""
+
+    def __init__(self, keep: Mapping[int, object]) -> None:
+        super().__init__(keep)
+        self._watch = ChangeWatch(self._memo)
+        self._uncopied: dict[int, object] = {}
+
+    def deep_copy(self, value: T) -> T:
+        """Return a deep copy, or the value itself if it cannot be copied."""
+        saved = super().deep_copy(value)
+        if saved is not value:
+            self._watch.add(value)
+        else:
+            self._uncopied[id(value)] = value
+        return saved
+
+    def for_its_copies(self, reset_in_place: Mapping[int, object]) -> _Copier:
+        """Return a copier for this one's copies, which returns the originals that can serve again.
+
+        Args:
+            reset_in_place: objects, by `id`, that can serve again even if they have changed.
+        """
+        originals = {**self._watch.reuse_unchanged(reset_in_place), **reset_in_place}
         replaced = {id(self._memo[key]): originals[key] for key in originals.keys() & self._memo}
-        return _Copier({**originals, **replaced})
+        return _Copier({**self._uncopied, **reset_in_place, **replaced})

@@ -7,18 +7,15 @@ rollback, its next `save()` would omit an update or refer to a document that doe
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
-import inspect
 import operator
 import sys
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache, partial
-from itertools import islice
-from types import FunctionType, MemberDescriptorType, ModuleType
+from functools import partial
+from types import FunctionType, ModuleType
 from typing import Any
 from uuid import UUID
 
@@ -27,6 +24,7 @@ from bson import ObjectId
 from saferetry._base.clock import DATE_TYPES
 from saferetry._driver.binding import current_transaction
 from saferetry._idempotency import odm_saves
+from saferetry._values.objects import CONTAINERS, dict_of, is_cached_property, items_of, slots_of
 from saferetry._values.serialization import SCALAR_TYPES
 
 # Classes by module and name, because these libraries are not dependencies.
@@ -36,7 +34,6 @@ _DOCUMENT_CLASSES = (
     ("odmantic", "Model"),
 )
 _PART_CLASSES = (("mongoengine.base.datastructures", "StrictDict"), ("pydantic.main", "BaseModel"))
-_CONTAINERS = (dict, list, set, tuple, deque)
 _IMMUTABLE: tuple[type, ...] = (
     *DATE_TYPES,
     Decimal,
@@ -128,20 +125,20 @@ class DocumentSnapshot:
             return True
         if not depth or str(kind.__module__).startswith(("pymongo.", "saferetry.")):
             return False
-        if issubclass(kind, _CONTAINERS):
-            sample = _items_of(value, _SEARCH_WIDTH)
+        if issubclass(kind, CONTAINERS):
+            sample = items_of(value, _SEARCH_WIDTH)
             if not any(self._search(item, classes, depth - 1) for item in sample):
                 return False
-            members = _items_of(value)
+            members = items_of(value)
         else:
-            members = [*_dict_of(value).values(), *_slots_of(value).values()]
+            members = [*dict_of(value).values(), *slots_of(value).values()]
         found = [self._search(member, classes, depth - 1) for member in members]
         return any(found)
 
     def _save(self, document: object, classes: tuple[type, ...], copy: _Copy | None = None) -> None:
         """Save a document with its containers, and its embedded and referenced documents."""
         self.documents[id(document)] = document
-        part_classes = (*_CONTAINERS, *classes, *_imported(_PART_CLASSES))
+        part_classes = (*CONTAINERS, *classes, *_imported(_PART_CLASSES))
         pending = [(document, copy)]
         while pending:
             part, copy = pending.pop()
@@ -194,17 +191,17 @@ class _ObjectState:
 
     def __init__(self, owner: Any) -> None:
         self._owner = owner
-        self._attributes = dict(_dict_of(owner))
-        self._slots = _slots_of(owner)
+        self._attributes = dict(dict_of(owner))
+        self._slots = slots_of(owner)
         self._items: Any = ()
         if isinstance(owner, dict):
             self._items = dict(dict.items(owner))
-        elif isinstance(owner, _CONTAINERS):
-            self._items = _items_of(owner)
+        elif isinstance(owner, CONTAINERS):
+            self._items = items_of(owner)
 
     def members(self) -> list[object]:
         """Return the values that the object held."""
-        return [*self._attributes.values(), *self._slots.values(), *_items_of(self._items)]
+        return [*self._attributes.values(), *self._slots.values(), *items_of(self._items)]
 
     def has_changed(self) -> bool:
         """Return whether the object holds other values now. Filling a cache is no change."""
@@ -215,24 +212,24 @@ class _ObjectState:
 
     def forget_cached_values(self) -> None:
         """Empty the cached properties that may have been computed from uncommitted data."""
-        attributes = _dict_of(self._owner)
+        attributes = dict_of(self._owner)
         for name in attributes.copy().keys() - self._attributes.keys():
-            if _is_cached_property(self._owner, name):
+            if is_cached_property(self._owner, name):
                 attributes.pop(name, None)
 
     def _content(self) -> tuple[object, ...]:
         attributes = {
             name: value
             for name, value in self._attributes.items()
-            if not _is_cached_property(self._owner, name)
+            if not is_cached_property(self._owner, name)
         }
         return attributes, self._slots, self._items
 
     def restore(self, renew: Callable[[object], object] = _keep) -> None:
         """Reset the object, to what `renew` returns for each of its members."""
         owner = self._owner
-        _reset_dict(_dict_of(owner), {name: renew(each) for name, each in self._attributes.items()})
-        for slot in _slots_of(owner).keys() - self._slots.keys():
+        _reset_dict(dict_of(owner), {name: renew(each) for name, each in self._attributes.items()})
+        for slot in slots_of(owner).keys() - self._slots.keys():
             slot.__delete__(owner)
         for slot, value in self._slots.items():
             slot.__set__(owner, renew(value))
@@ -248,24 +245,9 @@ class _ObjectState:
             owner.extend(map(renew, self._items))
 
 
-def _is_cached_property(owner: object, name: str) -> bool:
-    """Recognise that of `functools`, and those of Django and others, which are named alike."""
-    member = inspect.getattr_static(type(owner), name, None)
-    return type(member).__name__ == "cached_property"
-
-
 def _imported(names: Iterable[tuple[str, str]]) -> tuple[type, ...]:
     classes = (getattr(sys.modules.get(module), name, None) for module, name in names)
     return tuple(each for each in classes if isinstance(each, type))
-
-
-def _items_of(container: Any, limit: int | None = None) -> list[object]:
-    base: Any = next(each for each in _CONTAINERS if isinstance(container, each))
-    iterate = dict.values if base is dict else base.__iter__
-    try:
-        return list(islice(iterate(container), limit))
-    except RuntimeError:  # another thread has resized it; copying is slower, but atomic
-        return list(islice(iterate(base.copy(container)), limit))
 
 
 def _reset_dict(target: dict[Any, Any], items: dict[Any, Any]) -> None:
@@ -273,31 +255,3 @@ def _reset_dict(target: dict[Any, Any], items: dict[Any, Any]) -> None:
     if list(base.keys(target)) != list(items):  # avoided if possible: others may be reading
         base.clear(target)
     base.update(target, items)
-
-
-def _dict_of(value: object) -> dict[str, object]:
-    try:
-        attributes: dict[str, object] = object.__getattribute__(value, "__dict__")
-    except Exception:  # noqa: BLE001 - there is none, or it is that of an unbound proxy
-        return {}
-    return attributes
-
-
-def _slots_of(value: object) -> dict[MemberDescriptorType, object]:
-    kind: type = type(value)
-    values = {}
-    for slot in _declared_slots(kind):
-        with contextlib.suppress(AttributeError):  # not assigned
-            values[slot] = slot.__get__(value)
-    return values
-
-
-@lru_cache(maxsize=1024)
-def _declared_slots(kind: type) -> list[MemberDescriptorType]:
-    return [
-        member
-        for base in kind.__mro__
-        if "__slots__" in vars(base)
-        for member in vars(base).values()
-        if type(member) is MemberDescriptorType
-    ]

@@ -13,6 +13,7 @@ from saferetry._base.validation import require
 from saferetry._driver.topology import namespace_of
 from saferetry._identity.canonical import encode, encode_message, too_deep
 from saferetry._identity.details import ArgumentDetails, Path
+from saferetry._identity.invented_keys import with_invented_keys
 from saferetry._identity.keys import Key, batch_key, paths_of, require_parameter
 from saferetry._identity.messages import MessageIdentity, message_of
 from saferetry._identity.values import equals_default
@@ -145,7 +146,7 @@ class FingerprintRule:
         digest = hashlib.sha256()
         details = ArgumentDetails(normal=normal)
         for name in sorted(arguments):
-            value = arguments[name]
+            value = with_invented_keys(arguments[name])
             try:
                 if self._is_compared(name, value):
                     digest.update(encode(name, _message_content(value), normal=normal))

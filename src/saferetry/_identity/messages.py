@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
@@ -10,10 +11,12 @@ from types import SimpleNamespace
 from typing import Any
 
 from saferetry._driver.topology import namespace_of
+from saferetry._values.objects import is_attribute_dict
 from saferetry._values.serialization import SCALAR_TYPES
 
 _PLAIN_TYPES = SCALAR_TYPES | {dict, list, tuple}
 MESSAGE_FIELDS = ("topic", "partition", "offset", "key", "value", "timestamp")
+_MISSING = object()
 _members_of = attrgetter(*MESSAGE_FIELDS)
 # By module and name, because these libraries are not dependencies.
 _LIBRARY_CLASSES = {
@@ -72,9 +75,33 @@ def _names_sending(header: object) -> bool:
     return isinstance(name, str) and name.lower().startswith(_SENDING_HEADERS)
 
 
+def attribute_of(value: object, name: str, default: object = None) -> Any:
+    """Return an attribute that any argument may have, without changing a dict with attributes."""
+    if _lacks_keys(value, name):
+        return default
+    try:
+        return getattr(value, name, default)
+    except KeyError:  # its `__getattr__` looks into a dict
+        return default
+
+
+def _lacks_keys(value: Any, *names: str) -> bool:
+    """Return whether a dict with attributes would have to make up one of these."""
+    kind: type = type(value)
+    return is_attribute_dict(kind) and not all(
+        name in value or inspect.getattr_static(value, name, _MISSING) is not _MISSING
+        for name in names
+    )
+
+
+def unwrap(value: object) -> Any:
+    """Return the library's message or batch that FastStream has wrapped, or else the value."""
+    return attribute_of(value, "raw_message", value)
+
+
 def holds_messages(value: object) -> bool:
     """Return whether a value is a Kafka message, or a list or tuple of them."""
-    value = getattr(value, "raw_message", value)  # FastStream also wraps batches
+    value = unwrap(value)
     if isinstance(value, list | tuple) and value and message_of(value[0]):
         return True
     return message_of(value) is not None
@@ -82,7 +109,7 @@ def holds_messages(value: object) -> bool:
 
 def messages_in(value: object) -> list[MessageIdentity]:
     """Return the messages of a value that `holds_messages`."""
-    value = getattr(value, "raw_message", value)
+    value = unwrap(value)
     items = value if isinstance(value, list | tuple) and not message_of(value) else [value]
     return list(filter(None, map(message_of, items)))
 
@@ -104,10 +131,12 @@ def message_of(value: Any) -> MessageIdentity | None:
     else:
         if namespace_of(value) is not None:
             return None  # a database or collection object has every attribute
-        value = getattr(value, "raw_message", value)  # FastStream wraps the library's message
+        value = unwrap(value)
+        if _lacks_keys(value, *MESSAGE_FIELDS):
+            return None
         try:
             members = _members_of(value)
-        except AttributeError:
+        except (AttributeError, KeyError):
             return None
         if any(map(callable, members)):  # as in confluent-kafka
             members = tuple(member() if callable(member) else member for member in members)
@@ -120,7 +149,7 @@ def message_of(value: Any) -> MessageIdentity | None:
 
 def _headers_of(message: object) -> tuple[object, ...]:
     """Return the headers as pairs. Without any, the libraries give None, a list or a tuple."""
-    headers = getattr(message, "headers", None)
+    headers = attribute_of(message, "headers")
     if callable(headers):
         try:
             headers = headers()
@@ -169,11 +198,11 @@ class MessageSnapshot:
         """Give the messages their original parts."""
         parts = (self._values, self._keys, self._topics, self._headers)
         for message, value, key, topic, headers in zip(self._messages, *parts, strict=True):
-            if hasattr(message, "set_value"):
+            if attribute_of(message, "set_value") is not None:
                 message.set_value(value)
             elif not callable(message.value) and message.value is not value:
                 message.value = value
-            if hasattr(message, "set_topic"):  # only confluent-kafka's
+            if attribute_of(message, "set_topic") is not None:  # only confluent-kafka's
                 message.set_key(key)
                 message.set_topic(topic)
                 message.set_headers(list(headers) or None)  # `headers()` returns this very list

@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import Any
 
 from saferetry._identity.batch_data import has_item_for_each, item_count
-from saferetry._identity.messages import MessageIdentity, message_of
+from saferetry._identity.messages import MessageIdentity, attribute_of, message_of
 from saferetry._values.models import is_instance
 from saferetry._values.serialization import SCALAR_TYPES
 from saferetry.errors import ConfigurationError
@@ -127,7 +127,7 @@ def count_messages(value: object) -> int:
 
 def is_wrapped_batch(value: object) -> bool:
     """Return whether a value is FastStream's message for a whole batch."""
-    return type(getattr(value, "raw_message", None)) in (list, tuple)
+    return type(attribute_of(value, "raw_message")) in (list, tuple)
 
 
 def _unwrap(value: Any) -> Any:
@@ -152,7 +152,7 @@ def _consumed_message(item: object, origin: str, parameter: str) -> MessageIdent
             f"{origin}: {parameter} holds Kafka messages and also a {type(item).__name__}, which "
             "has no idempotency key: pass only the messages. The handler did not run"
         )
-    error = getattr(item, "error", None)
+    error = attribute_of(item, "error")
     return None if callable(error) and error() is not None else message
 
 

@@ -1,0 +1,175 @@
+"""Tells which of the objects that were copied before the first attempt have changed since.
+
+A rerun needs a copy only of those. Any other must stay itself, because it may be a constant or a
+sentinel that the handler compares by identity.
+
+An object has changed if it holds other members than before, or if one of its members has changed.
+Members are compared by identity, so the `__eq__` of a user's class has no say. An object whose
+state cannot be read counts as changed.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import defaultdict
+from collections.abc import Container, Iterator, Mapping
+from dataclasses import dataclass
+from enum import Enum
+from itertools import chain
+from pathlib import PurePath
+from types import FunctionType, SimpleNamespace
+from typing import Any
+from uuid import UUID
+
+from bson import ObjectId
+
+from saferetry._base.clock import DATE_TYPES
+from saferetry._values.objects import (
+    CONTAINERS,
+    dict_of,
+    is_cached_property,
+    items_of,
+    native_base_of,
+    pairs_of,
+    slots_of,
+)
+from saferetry._values.serialization import SCALAR_TYPES
+
+_IMMUTABLE = frozenset({*DATE_TYPES, ObjectId, UUID})
+_NEVER_COPIED = (type, FunctionType, Enum)
+# A class's own rules for copying replace these, and lose nothing by it.
+_LOCKS = (type(threading.Lock()), type(threading.RLock()))
+
+
+@dataclass(slots=True)
+class _State:
+    """What an object holds itself, without what its members hold."""
+
+    attributes: dict[str, object]
+    others: list[object]  # its slots, and its items or what a built-in class keeps
+    shape: tuple[object, ...]  # its class and its assigned slots
+
+    @property
+    def members(self) -> list[object]:
+        return [*self.attributes.values(), *self.others]
+
+
+class ChangeWatch:
+    """The states of originals at the time when they were copied.
+
+    Args:
+        copies: the copy of each object, by its `id`. It may still grow.
+    """
+
+    def __init__(self, copies: Mapping[int, object]) -> None:
+        self._copies = copies
+        # All of these are by `id`. The state is None if changes cannot be seen.
+        self._states: dict[int, tuple[object, _State | None]] = {}
+        self._holders: defaultdict[int, list[int]] = defaultdict(list)
+
+    def add(self, copied: object) -> None:
+        """Watch an object that has just been copied, and all that was copied with it."""
+        pending = [copied]
+        while pending:
+            owner = pending.pop()
+            if id(owner) in self._states:
+                continue
+            state = _state_of(owner)
+            for member in self._unshared_members(owner, state):
+                # A class's own rules may have copied it in some way of their own, or dropped it.
+                if id(member) in self._copies or type(member) in CONTAINERS:
+                    self._holders[id(member)].append(id(owner))
+                    pending.append(member)
+                elif type(member) not in _LOCKS:
+                    state = None
+            self._states[id(owner)] = (owner, state)
+
+    def reuse_unchanged(self, reset_in_place: Container[int]) -> dict[int, object]:
+        """Return the unchanged objects by `id`, after emptying the caches that they have filled.
+
+        Args:
+            reset_in_place: the `id` of each object whose changes are undone in another way.
+        """
+        unchanged = {address: owner for address, (owner, _) in self._states.items()}
+        pending = [key for key, (owner, state) in self._states.items() if _differs(owner, state)]
+        while pending:
+            address = pending.pop()
+            if unchanged.pop(address, None) is not None and address not in reset_in_place:
+                pending.extend(self._holders.get(address, ()))
+        for address in unchanged:
+            owner, state = self._states[address]
+            if state is not None and address not in reset_in_place:
+                for name in _filled_caches(owner, state):  # they may rest on uncommitted data
+                    dict_of(owner).pop(name, None)
+        return unchanged
+
+    def _unshared_members(self, owner: object, state: _State | None) -> list[object]:
+        """Return the members that an object's copy does not share with it."""
+        members = [
+            each
+            for each in (state.members if state else ())
+            if type(each) not in SCALAR_TYPES
+            and not issubclass(type(each), _NEVER_COPIED)
+            and self._copies.get(id(each)) is not each
+        ]
+        if all(map(self._copies.__contains__, map(id, members))):
+            return members
+        of_copy = _state_of(self._copies[id(owner)]) if id(owner) in self._copies else None
+        shared = set(map(id, of_copy.members if of_copy else ()))
+        return [each for each in members if id(each) not in shared]
+
+
+def _state_of(owner: Any) -> _State | None:
+    kind = type(owner)
+    if kind in _IMMUTABLE or issubclass(kind, PurePath):  # a path fills caches
+        return _State({}, [], ())
+    try:
+        if kind in CONTAINERS:
+            return _State({}, _content_of(owner), ())
+        slots = slots_of(owner)
+        attributes = dict(pairs_of(dict_of(owner)))
+        return _State(attributes, [*slots.values(), *_content_of(owner)], (kind, *slots))
+    except Exception:  # noqa: BLE001 - a built-in class hides it, or another thread is changing it
+        return None
+
+
+def _content_of(owner: Any) -> list[object]:
+    """Return what an object holds by virtue of its built-in base class."""
+    kind: type = type(owner)
+    base: Any = native_base_of(kind)
+    if base in (object, SimpleNamespace):
+        return []
+    if issubclass(base, dict) and base.__module__ in ("builtins", "collections"):
+        return list(chain.from_iterable(pairs_of(owner)))
+    if base in CONTAINERS:
+        return items_of(owner)
+    # Only the protocol for copying shows the state of a `bytearray` or a Protobuf message.
+    return list(_flatten(base.__reduce_ex__(owner, 4)))
+
+
+def _flatten(value: Any) -> Iterator[object]:
+    if type(value) in (tuple, list, dict):
+        yield len(value)
+        for item in value.items() if type(value) is dict else value:
+            yield from _flatten(item)
+    else:
+        yield value
+
+
+def _differs(owner: object, before: _State | None) -> bool:
+    now = _state_of(owner)
+    if before is None or now is None:
+        return True
+    for name in _filled_caches(owner, before):
+        now.attributes.pop(name, None)
+    old, new = ([*state.shape, *state.attributes, *state.members] for state in (before, now))
+    return len(old) != len(new) or not all(map(_is_same, old, new))
+
+
+def _is_same(old: object, new: object) -> bool:
+    return old is new or (type(old) is type(new) and type(old) in (str, bytes, int) and old == new)
+
+
+def _filled_caches(owner: object, before: _State) -> list[str]:
+    added = dict(pairs_of(dict_of(owner))).keys() - before.attributes.keys()
+    return [name for name in added if isinstance(name, str) and is_cached_property(owner, name)]

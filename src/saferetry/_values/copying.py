@@ -1,0 +1,136 @@
+"""Deep copies that leave the original alone, and that do not repeat a failure.
+
+`copy.deepcopy` asks each object for `__deepcopy__`, which a dict with attributes takes for one of
+its keys. It also cannot say which part has defeated it, so a service with a lock would be tried
+again for each payload that refers to it. An object whose class has no rules for copying is
+therefore copied here, member by member. Any other is left to `copy.deepcopy`, with the same memo.
+"""
+
+from __future__ import annotations
+
+import copy
+import copyreg
+import operator
+from collections import OrderedDict, defaultdict
+from collections.abc import Iterable
+from functools import lru_cache
+from itertools import chain
+from types import SimpleNamespace
+from typing import Any
+
+from saferetry._values.objects import (
+    CONTAINERS,
+    dict_of,
+    is_attribute_dict,
+    items_of,
+    native_base_of,
+    pairs_of,
+    slots_of,
+)
+from saferetry._values.serialization import SCALAR_TYPES
+
+_KNOWN_BASES = (object, SimpleNamespace, dict, OrderedDict, defaultdict, list, set, tuple)
+_RULES = ("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__", "__new__")
+# These write rules for a class with slots, which only list its fields.
+_RULE_GENERATORS = ("attr._make", "dataclasses")
+
+
+class DeepCopier:
+    """Makes deep copies among which an object that the originals share is shared too.
+
+    Args:
+        memo: the copy of each object by its `id`, as for `copy.deepcopy`.
+    """
+
+    def __init__(self, memo: dict[int, Any]) -> None:
+        self._memo = memo
+        self._uncopyable: dict[int, object] = {}
+
+    def copy(self, value: Any) -> Any:
+        """Return a deep copy.
+
+        Raises:
+            Exception: a part cannot be copied. The memo may then hold incomplete copies.
+        """
+        kind: type = type(value)
+        if kind in SCALAR_TYPES:
+            return value
+        if id(value) in self._memo:
+            return self._memo[id(value)]
+        if self._uncopyable:
+            self._refuse_uncopyable([value])
+        try:
+            if _has_own_rules(kind):
+                return copy.deepcopy(value, self._memo)
+            return self._copy_tuple(value) if issubclass(kind, tuple) else self._copy_object(value)
+        except Exception:
+            self._uncopyable[id(value)] = value
+            raise
+
+    def _refuse_uncopyable(self, values: Iterable[object]) -> None:
+        if any(id(each) in self._uncopyable for each in values):
+            raise copy.Error("this object has failed to be copied before")
+
+    def _copy_object(self, value: Any) -> object:
+        kind: type = type(value)
+        base: Any = native_base_of(kind)
+        clone = self._remember(value, base.__new__(kind))
+        if kind not in CONTAINERS:
+            self._copy_attributes(value, clone)
+        if base is defaultdict:
+            factory = vars(defaultdict)["default_factory"]
+            factory.__set__(clone, self.copy(factory.__get__(value)))
+        if issubclass(base, dict):
+            for key, item in pairs_of(value):
+                base.__setitem__(clone, self.copy(key), self.copy(item))
+        elif base in (list, set):
+            base.__init__(clone, map(self.copy, items_of(value)))
+        return clone
+
+    def _copy_tuple(self, value: tuple[object, ...]) -> object:
+        items = items_of(value)
+        copies = list(map(self.copy, items))
+        if id(value) in self._memo:  # one of its items contains it
+            return self._memo[id(value)]
+        if type(value) is tuple and all(map(operator.is_, items, copies)):
+            return value
+        clone = self._remember(value, tuple.__new__(type(value), copies))
+        self._copy_attributes(value, clone)
+        return clone
+
+    def _copy_attributes(self, value: object, clone: object) -> None:
+        attributes, slots = dict_of(value), slots_of(value)
+        if self._uncopyable:  # at once, because a large member may come before the one that fails
+            self._refuse_uncopyable(chain(dict.values(attributes), slots.values()))
+        if attributes is value:  # a dict that serves as its own `__dict__`
+            object.__setattr__(clone, "__dict__", clone)
+        else:
+            of_clone = dict_of(clone)
+            for name, member in pairs_of(attributes):
+                of_clone[name] = self.copy(member)
+        for slot, member in slots.items():
+            slot.__set__(clone, self.copy(member))
+
+    def _remember(self, value: object, clone: object) -> object:
+        self._memo[id(value)] = clone
+        # Like `copy.deepcopy`, keep the original alive, so that no other object gets its `id`.
+        self._memo.setdefault(id(self._memo), []).append(value)
+        return clone
+
+
+@lru_cache(maxsize=1024)
+def _has_own_rules(kind: type) -> bool:
+    """Return whether a class decides how it is copied, or has a state that cannot be read."""
+    base = native_base_of(kind)
+    if base not in _KNOWN_BASES or hasattr(kind, "__deepcopy__") or kind in copyreg.dispatch_table:
+        return True
+    if is_attribute_dict(kind):
+        return False
+    # The `__new__` of a named tuple only takes its items.
+    names = [name for name in _RULES if not (name == "__new__" and base is tuple)]
+    return any(
+        getattr(vars(cls)[name], "__module__", None) not in _RULE_GENERATORS
+        for cls in kind.__mro__
+        for name in names
+        if cls not in base.__mro__ and name in vars(cls)
+    )

@@ -1,0 +1,94 @@
+"""Reads the attributes and items of users' objects, without running any code of their classes."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections import OrderedDict, deque
+from collections.abc import Mapping
+from functools import lru_cache
+from itertools import islice
+from types import BuiltinFunctionType, MemberDescriptorType
+from typing import Any
+
+CONTAINERS = (dict, list, set, tuple, deque)
+
+_IMMUTABLE_TYPE = 1 << 8  # CPython's `Py_TPFLAGS_IMMUTABLETYPE`, which no `class` statement sets
+
+
+@lru_cache(maxsize=1024)
+def native_base_of(kind: type) -> type:
+    """Return the built-in class that holds what an instance has besides its attributes."""
+    base = kind
+    while base.__base__ is not None:
+        has_own_new = isinstance(vars(base).get("__new__"), BuiltinFunctionType)
+        is_native = has_own_new or base.__flags__ & _IMMUTABLE_TYPE
+        if is_native and base.__basicsize__ > object.__basicsize__:
+            break
+        base = base.__base__
+    return base
+
+
+@lru_cache(maxsize=1024)
+def is_attribute_dict(kind: type) -> bool:
+    """Return whether a class is a mapping that offers its keys as attributes, as `Munch` does.
+
+    Asked for an attribute that it lacks, such an object may raise `KeyError`, or add the key.
+    """
+    return hasattr(kind, "__getattr__") and issubclass(kind, Mapping)
+
+
+def is_cached_property(owner: object, name: str) -> bool:
+    """Recognise that of `functools`, and those of Django and others, which are named alike."""
+    member = inspect.getattr_static(type(owner), name, None)
+    return type(member).__name__ == "cached_property"
+
+
+def items_of(container: Any, limit: int | None = None) -> list[object]:
+    """Return the items of one of `CONTAINERS`, or a dict's values."""
+    if type(container) in (list, tuple):
+        return list(container[:limit])
+    base: Any = next(each for each in CONTAINERS if isinstance(container, each))
+    iterate = dict.values if base is dict else base.__iter__
+    try:
+        return list(islice(iterate(container), limit))
+    except RuntimeError:  # another thread has resized it; copying is slower, but atomic
+        return list(islice(iterate(base.copy(container)), limit))
+
+
+def pairs_of(mapping: dict[Any, Any]) -> list[tuple[Any, Any]]:
+    """Return a dict's keys and values, in order."""
+    base: Any = OrderedDict if isinstance(mapping, OrderedDict) else dict
+    return list(base.items(mapping))
+
+
+def dict_of(value: object) -> dict[str, object]:
+    """Return an object's own `__dict__`, or else an empty dict."""
+    if type(value) in CONTAINERS:  # an exception would take far longer
+        return {}
+    try:
+        attributes: dict[str, object] = object.__getattribute__(value, "__dict__")
+    except Exception:  # noqa: BLE001 - there is none, or it is that of an unbound proxy
+        return {}
+    return attributes
+
+
+def slots_of(value: object) -> dict[MemberDescriptorType, object]:
+    """Return the values of an object's assigned slots."""
+    kind: type = type(value)
+    values = {}
+    for slot in _declared_slots(kind):
+        with contextlib.suppress(AttributeError):  # not assigned
+            values[slot] = slot.__get__(value)
+    return values
+
+
+@lru_cache(maxsize=1024)
+def _declared_slots(kind: type) -> list[MemberDescriptorType]:
+    return [
+        member
+        for base in kind.__mro__
+        if "__slots__" in vars(base)
+        for member in vars(base).values()
+        if type(member) is MemberDescriptorType
+    ]
