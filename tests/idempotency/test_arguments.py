@@ -275,3 +275,18 @@ async def test_shared_model_that_cannot_be_compared_any_more_counts_as_modified(
     finally:
         may_end.set()
         await other
+
+
+async def test_keyword_may_be_named_self(service):
+    @service.once()
+    async def store(key, **fields):
+        await service.insert(key, link=fields["self"])
+
+    class Links:
+        @service.once()
+        async def add(this, key, **fields):  # noqa: N805
+            await service.insert(key, link=fields["self"])
+
+    await done(store("function", self=1))
+    await done(Links().add("method", self=2))
+    assert service.stored("link") == [1, 2]

@@ -378,7 +378,7 @@ class DecoratedFunction(_FunctionWrapper):  # type: ignore[misc]  # untyped base
     __copy__ = None
     __deepcopy__ = None
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """Call the handler."""
         if args and isinstance(args[0], type) and hasattr(args[0], self.__wrapped__.__name__):
             # From Python 3.13 on, `classmethod` passes the class as a plain argument.
