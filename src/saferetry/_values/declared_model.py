@@ -10,6 +10,7 @@ from typing import Any, get_args
 from saferetry._values import protobuf
 from saferetry._values.adapter import UnusableTypeError
 from saferetry._values.fit import fits
+from saferetry._values.models import is_model
 from saferetry._values.payloads import JsonReader
 from saferetry.errors import ConfigurationError
 
@@ -29,7 +30,7 @@ class DeclaredModel:
         self._is_needed = any(map(_is_model_class, parts)) and not any(map(_admits_data, parts))
 
     def convert(self, value: object) -> object:
-        """Return the model for plain data, and a value that already fits as it is.
+        """Return the model for plain data, and any other value as it is.
 
         Raises:
             ValidationError: The data does not fit the model.
@@ -38,9 +39,25 @@ class DeclaredModel:
         if not self._is_needed:
             return value
         is_protobuf = protobuf.is_protobuf(value)
-        if not (is_protobuf or _has_dict(value)) or fits(value, self._declared):
+        if not (is_protobuf or _has_dict(value)):
             return value
-        return self._reader.validate(protobuf.as_data(value) if is_protobuf else value)
+        data = protobuf.as_data(value) if is_protobuf else value
+        if not fits(value, self._declared):
+            return self._reader.validate(data)
+        if not self._can_validate:
+            return value
+        # Data that fits a union's `TypedDict` may still be its model, or break a constraint.
+        validated = self._reader.validate(data)
+        if is_protobuf:
+            return validated if is_model(validated) else value
+        return _with_undeclared_keys(validated, value)
+
+    @cached_property
+    def _can_validate(self) -> bool:
+        try:
+            return self._reader is not None
+        except ConfigurationError:
+            return False
 
     @cached_property
     def _reader(self) -> JsonReader:
@@ -78,6 +95,22 @@ def _admits_data(part: Any) -> bool:
     is_mapping = getattr(part, "__origin__", part) in (dict, Mapping)
     is_plain_mapping = is_mapping and not any(map(_is_model_class, _parts_of(part)))
     return is_plain_mapping or protobuf.is_protobuf_class(part)
+
+
+def _with_undeclared_keys(validated: Any, given: Any) -> Any:
+    """Put back the keys that validation has dropped from each `TypedDict` outside a model."""
+    if type(validated) is dict and isinstance(given, Mapping):
+        declared = {
+            key: _with_undeclared_keys(item, given[key]) if key in given else item
+            for key, item in validated.items()
+        }
+        # A validator of a mapping's keys replaces them, and drops none.
+        is_renamed = len(validated) == len(given) and validated.keys() != given.keys()
+        return declared if is_renamed else {**given, **declared}
+    is_sequence = type(validated) in (list, tuple) and isinstance(given, list | tuple)
+    if is_sequence and len(validated) == len(given):
+        return type(validated)(map(_with_undeclared_keys, validated, given))
+    return validated
 
 
 def _has_dict(value: object) -> bool:
