@@ -10,7 +10,7 @@ import ssl
 import sys
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from typing import Literal, NotRequired, TypedDict
+from typing import Annotated, Literal, NotRequired, TypedDict
 
 import pydantic
 import pytest
@@ -173,6 +173,23 @@ def test_a_value_that_fits_the_annotation_is_passed_on_as_it_is(annotation, valu
 @pytest.mark.parametrize("other", [{}, {"kind": "pair"}, {"kind": "ping", "at": ["noon"]}])
 def test_a_dict_that_is_not_the_unions_typed_dict_becomes_its_model(other):
     assert received(Pair | Ping, json.loads, {**BOOK, **other}) == [Pair(**BOOK)]
+
+
+class Deleted(TypedDict):
+    key: Annotated[str, pydantic.Field(min_length=1)]
+
+
+@pytest.mark.parametrize("model", [Pair, PlainPair])
+def test_a_dict_that_also_fits_the_unions_typed_dict_becomes_its_model(model):
+    deleted = {"key": "sku", "reason": "sold"}
+    assert received(model | Deleted, json.loads, BOOK, deleted) == [model(**BOOK), deleted]
+    assert received(dict[str, list[model | Deleted]], json.loads, {"a": [BOOK, deleted]}) == [
+        {"a": [model(**BOOK), deleted]}
+    ]
+
+
+def test_a_typed_dicts_constraint_is_checked():
+    assert received(Pair | Deleted, json.loads, {"key": ""}) == [pydantic.ValidationError]
 
 
 def test_a_decoder_that_builds_its_dataclass_needs_no_pydantic(monkeypatch):
@@ -368,6 +385,30 @@ def test_a_refused_subject_fails_only_the_message_that_names_it(registry, fault,
     (letter,) = feed(app, "orders", {"reply_to": "unknown"}, {"reply_to": "invoices"})
     assert reason in reason_of(letter.exception)
     assert len(drain(app)) == 1
+
+
+@pytest.mark.parametrize("conf", [None, {"subject.name.strategy": lambda ctx, _: ctx.topic}])
+def test_a_name_that_no_request_can_hold_fails_only_its_message(registry, conf):
+    serialize = serializer_for("avro", registry.connect(), conf)
+    app = publishing_app(
+        lambda order: serialize(BOOK, SerializationContext(order["reply_to"], MessageField.VALUE))
+    )
+    unusable = [7, ["invoices"], "\ud800", "x" * 70_000]
+    orders = [json.dumps({"reply_to": name}) for name in (*unusable, "invoices")]
+    assert len(feed(app, "orders", *orders)) == len(unusable)
+    assert len(drain(app)) == 1
+
+
+async def test_an_async_serializers_unusable_name_fails_only_its_message(registry):
+    app = App("shop", AsyncMockClient(), database="shop")
+    async with registry.connect(AsyncSchemaRegistryClient) as client:
+        serialize = await AsyncAvroSerializer(client, AVRO)
+
+        @app.topic("orders", dead_letters="dead")
+        async def handle(order: dict):
+            await serialize(BOOK, SerializationContext(order["reply_to"], MessageField.VALUE))
+
+        assert len(await feed_async(app, "orders", {"reply_to": 7}, {"reply_to": "bills"})) == 1
 
 
 async def test_a_schema_id_for_which_the_registry_has_no_path_fails_its_message(registry):

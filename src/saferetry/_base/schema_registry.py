@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from http import HTTPStatus
 from types import FrameType
+from urllib.parse import quote
 
 from saferetry._base.tracebacks import chain_of
 
@@ -25,6 +26,9 @@ _SCHEMA_NOT_FOUND = 40403
 _MAX_SCHEMA_ID = 2**31 - 1
 # These ask for a schema that the program has named, and not for the one that a message names.
 _LOOKUPS_OF_OWN_SCHEMA = frozenset({"lookup_schema", "_get_reader_schema"})
+# The client's parameters that become part of a URL, and that a message may have chosen.
+_NAMES_IN_URL = ("subject_name", "resource_name")
+_MAX_NAME_LENGTH = 60_000  # httpx refuses a URL of 64 KiB, and a registry a far shorter one
 _TRANSIENT_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
 _REJECTED_CLIENT = ("invalid_client", "unauthorized_client")  # RFC 6749, section 5.2
 
@@ -77,6 +81,8 @@ def registry_fault(
     for error in chain_of(exc, unrelated=unrelated):
         frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
         frames = [frame for frame in frames if _module_of(frame).startswith(PACKAGE)]
+        if any(map(_has_unusable_name, frames)):
+            continue  # no request for this name can succeed, however well the registry is
         is_from_serializer = any(map(_is_client, frames)) and not _is_client(frames[0])
         if is_from_serializer or any(map(is_request, frames)):
             fault = fault_of_reply(error) or _fault_without_reply(error, unrelated)
@@ -116,6 +122,15 @@ def fault_of_reply(error: BaseException) -> RegistryFault | None:
 def _asks_for_impossible_id(frame: FrameType) -> bool:
     schema_id = frame.f_locals.get("schema_id") if _is_client(frame) else None
     return isinstance(schema_id, int) and schema_id > _MAX_SCHEMA_ID
+
+
+def _has_unusable_name(frame: FrameType) -> bool:
+    """Return whether the client was asked for a subject or a topic that no URL can hold."""
+    names = map(frame.f_locals.get, _NAMES_IN_URL) if _is_client(frame) else ()
+    try:
+        return any(len(quote(x, safe="")) > _MAX_NAME_LENGTH for x in names if x is not None)
+    except (TypeError, UnicodeError):
+        return True
 
 
 def is_request(frame: FrameType) -> bool:
