@@ -3,9 +3,15 @@
 import pytest
 from pymongo.errors import OperationFailure
 
+from saferetry._base.logins import is_rejected_login
 from saferetry._idempotency.model import Failed
 from saferetry._idempotency.verdict import Verdict, decide
 from tests.support import eventually, fail_command
+
+COSMOS_WRAPPER = (
+    "Error=2, Details='Response status code does not indicate success: BadRequest (400); "
+    'Substatus: 1101;\nReason: (Message: {"Errors":["Transaction is not active"]}'
+)
 
 
 @pytest.mark.parametrize(
@@ -13,6 +19,8 @@ from tests.support import eventually, fail_command
     [
         (2, "Transaction is not active", Verdict.BLOCK),
         (2, "Transaction isn't active", Verdict.BLOCK),
+        (2, COSMOS_WRAPPER, Verdict.BLOCK),
+        (2, "unknown operator: $Transaction is not active", Verdict.FAIL),
         (2, "$in needs an array", Verdict.FAIL),
         (59, "no such command", Verdict.BLOCK),
         (115, "Command is not supported", Verdict.BLOCK),
@@ -38,3 +46,25 @@ def test_an_unsupported_command_stops_the_consumer_without_a_dead_letter(shop, a
     ):
         eventually(lambda: run.done() or shop.stored_offsets)
     assert (shop.stored_offsets, shop.effects) == ({}, [])
+
+
+def test_an_id_that_a_rejection_quotes_does_not_decide_the_verdict(admin, database_name):
+    orders = admin[database_name].orders
+    orders.insert_one({"_id": "Transaction is not active", "lines": 1})
+    with pytest.raises(OperationFailure, match="is not active") as rejection:
+        orders.update_one({}, {"$push": {"lines": 2}})
+    assert (rejection.value.code, decide(Failed(rejection.value))) == (2, Verdict.FAIL)
+
+
+@pytest.mark.parametrize(
+    ("code", "text", "is_login"),
+    [
+        (13, "Command find requires authentication", True),
+        (13, 'not authorized on a to execute command { q: "requires authentication" }', False),
+        (8000, "bad auth : authentication failed", True),
+        (8000, "user is not allowed to do action [find] on [logs.bad auth]", False),
+    ],
+)
+def test_data_that_a_refusal_quotes_does_not_make_it_a_rejected_login(code, text, is_login):
+    error = OperationFailure(text, code, {"code": code, "errmsg": text})
+    assert is_rejected_login(error) is is_login

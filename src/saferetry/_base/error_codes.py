@@ -285,8 +285,14 @@ _UNSUPPORTED_CODES = frozenset(
         Code.API_DEPRECATION_ERROR,
     }
 )
-# Azure Cosmos DB reports that a transaction has outlived its five seconds as a BadValue.
-_EXPIRED_TRANSACTION = re.compile(r"transaction is(n't| not) active", re.IGNORECASE)
+# Azure Cosmos DB reports that a transaction has outlived its five seconds as a BadValue, by itself
+# or in a wrapper. This must match from the start, because MongoDB's own errors quote users' data.
+_EXPIRED_TRANSACTION = re.compile(
+    r"(\[ActivityId=[\w-]+\] )?(Error=2, Details=.*)?transaction is(n't| not) active",
+    re.IGNORECASE | re.DOTALL,
+)
+# Where a server's message begins to quote a command, a document or a name.
+_QUOTATION = re.compile(r"""[{\["']""")
 # With access control, a reserved name is refused as a missing privilege, even to the role `root`.
 _ON_SYSTEM_COLLECTION = re.compile(r'not authorized on \S+ to execute command \{ \w+: "system\.')
 # The driver's modules that fetch a token or temporary credentials, for MONGODB-OIDC and -AWS.
@@ -445,6 +451,13 @@ def code_of(exc: BaseException | None) -> int | None:
     return errors[0].code if errors else None
 
 
+def servers_own_words(exc: BaseException) -> str:
+    """Return the message that belongs to `code_of`, up to where it may quote users' data."""
+    code = code_of(exc)
+    message = next((error.message for error in _server_errors(exc) if error.code == code), "")
+    return _QUOTATION.split(message, maxsplit=1)[0]
+
+
 def certificate_problem(exc: BaseException) -> str | None:
     """Return OpenSSL's reason if a connection has failed because either side's certificate did."""
     found = _CERTIFICATE_PROBLEM.search(str(exc)) if isinstance(exc, ConnectionFailure) else None
@@ -474,7 +487,7 @@ class _ServerError:
     @property
     def is_unsupported_by_server(self) -> bool:
         if self.code == Code.BAD_VALUE:
-            return _EXPIRED_TRANSACTION.search(self.message) is not None
+            return _EXPIRED_TRANSACTION.match(self.message) is not None
         return self.code in _UNSUPPORTED_CODES
 
     @property
@@ -511,6 +524,8 @@ def _server_errors(exc: BaseException | None) -> Iterator[_ServerError]:
         # The code of a bulk's exception is the driver's, and always the same.
         if not isinstance(error, BulkWriteError | ClientBulkWriteException):
             document.setdefault("code", getattr(error, "code", None))
+            if "errmsg" not in document:
+                document["errmsg"] = str(error)
         yield from _parse(document, is_write_concern_error=isinstance(error, WriteConcernError))
 
 

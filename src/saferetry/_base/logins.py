@@ -13,7 +13,13 @@ from dataclasses import dataclass
 from pymongo.errors import ConnectionFailure
 
 from saferetry._base import clock
-from saferetry._base.error_codes import Code, certificate_problem, code_of, error_name
+from saferetry._base.error_codes import (
+    Code,
+    certificate_problem,
+    code_of,
+    error_name,
+    servers_own_words,
+)
 
 # Atlas has one code for all that its proxy refuses, and a connection whose user has been dropped
 # gets the code of a missing privilege. Only their texts tell a login from the rest.
@@ -27,7 +33,7 @@ def is_rejected_login(exc: BaseException) -> bool:
     """Return whether MongoDB does not accept the client's user and password."""
     code = code_of(exc)
     if code in _LOGIN_TEXTS:
-        return _LOGIN_TEXTS[code].search(str(exc)) is not None
+        return _LOGIN_TEXTS[code].search(servers_own_words(exc)) is not None
     return code == Code.AUTHENTICATION_FAILED
 
 
