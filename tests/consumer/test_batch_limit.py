@@ -7,8 +7,10 @@ import pytest
 
 from saferetry import App
 from saferetry._consumer.processing.batch_limit import BatchLimit
+from saferetry._consumer.processing.partition import Partition
 from saferetry.errors import SafeRetryError
 from saferetry.testing import MockClient, feed
+from tests.support import eventually
 from tests.support.clock import shorten_backoff
 
 
@@ -75,6 +77,38 @@ def test_a_handler_that_retries_until_it_has_more_messages_gets_them(shop, monke
     shop.produce(range(20))
     shop.consume(app)
     assert done == list(range(20))
+
+
+def test_a_list_that_has_grown_during_an_outage_has_time_for_each_message(shop, monkeypatch):
+    shorten_backoff(monkeypatch, 0.01, "PARTITION")
+    checks = []
+    assess = Partition.time_limit.fget
+
+    def time_limit(partition):
+        checks.append(partition)
+        return assess(partition)
+
+    monkeypatch.setattr(Partition, "time_limit", property(time_limit))
+    spent = [0.0]
+    monkeypatch.setattr("saferetry._base.clock.monotonic", lambda: time.monotonic() + spent[0])
+    app = shop.app()
+    done = []
+
+    @app.topic(shop.name, batch=True, retry_on=ConnectionError)
+    def handle(messages):
+        if not done:
+            if len(messages) < 32:
+                raise ConnectionError
+            # The consumer counts only the time in which it has seen itself running.
+            for _ in messages:
+                spent[0] += 0.5
+                checks.clear()
+                eventually(lambda: checks)
+        done.extend(message.offset() for message in messages)
+
+    shop.produce(range(40))
+    shop.consume(app, **{"max.poll.interval.ms": 6_000})
+    assert done == list(range(40))
 
 
 def test_a_message_that_keeps_failing_still_runs_out_of_attempts():

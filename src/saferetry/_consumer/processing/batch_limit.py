@@ -66,6 +66,16 @@ class BatchLimit:
             )
             self._lists_until_trial = self._lists_between_trials
 
+    def intervals_for(self, length: int, *, is_retry: bool) -> int:
+        """Return how many poll intervals a list may take before it counts as hanging.
+
+        A retry's list grows although no call has been measured. The handler may have failed for
+        another reason than its length, and may then need an interval for each of its messages.
+        """
+        if length == 1 or not (is_retry or self.is_trial):
+            return 1
+        return max(_TRIAL_GROWTH, math.ceil(length / self.messages))
+
     def length_for_retry(self) -> int:
         """Return the length to offer a handler that has asked to retry a list of one.
 

@@ -142,7 +142,7 @@ class Partition:
         self._batch_size = topic.max_batch_size
         self._list_limit = BatchLimit(poll_interval, topic.max_batch_size)
         self._length_for_retry = 0  # replaces both limits for one list
-        self._is_in_trial = False
+        self._intervals_allowed = 1  # poll intervals for the batch in flight
         self._has_succeeded = False
 
         self._in_flight_since: float | None = None
@@ -182,7 +182,7 @@ class Partition:
     def time_limit(self) -> float:
         """The `seconds_working` after which the batch in flight counts as hanging. Thread-safe."""
         # The handler is not to blame for a list that is longer than it has been seen to manage.
-        return self._poll_interval * (2 if self._is_in_trial else 1)
+        return self._poll_interval * self._intervals_allowed
 
     def status(self) -> PartitionStatus:
         """Return a snapshot for `App.partitions`. Thread-safe."""
@@ -293,8 +293,8 @@ class Partition:
             usual_length = min(self._batch_size, self._list_limit.messages)
             messages = self.buffer.peek(length_for_retry or usual_length)
             self.list_length = len(messages)
-            self._is_in_trial = len(messages) > 1 and bool(
-                length_for_retry or self._list_limit.is_trial
+            self._intervals_allowed = self._list_limit.intervals_for(
+                len(messages), is_retry=bool(length_for_retry)
             )
         else:
             messages = self.buffer.peek(self._batch_size)
