@@ -102,6 +102,14 @@ IDEMPOTENT: dict[str, Callable[[Any], Any]] = {
     "a pipeline that marks its work": lambda c: c.update_many(
         {"v": {"$exists": False}}, [{"$set": {"n": {"$multiply": ["$n", 100]}, "v": 2}}]
     ),
+    "a pipeline that moves a deadline to another field's value": lambda c: c.update_many(
+        {"due": {"$lt": "2026-12-30"}}, [{"$set": {"n": {"$add": ["$n", 1]}, "due": "$next"}}]
+    ),
+    "a pipeline that moves a deadline to a variable": lambda c: c.update_many(
+        {"due": {"$lt": "2026-12-30"}},
+        [{"$set": {"n": {"$add": ["$n", 1]}, "due": "$$next"}}],
+        let={"next": "2027-01-30"},
+    ),
     "a pipeline that removes its marker": lambda c: c.update_many(
         {"t": 1}, [{"$set": {"n": {"$add": ["$n", 1]}}}, {"$unset": "t"}]
     ),

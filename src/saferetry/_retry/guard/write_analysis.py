@@ -77,8 +77,7 @@ def _changes(update: Document | list[Document]) -> Iterator[tuple[_Path, bool, o
         return
     for stage in update:
         for name, value in (stage.get("$set") or stage.get("$addFields") or {}).items():
-            stored = _now() if value == "$$NOW" else value
-            yield _path(name), _is_relative_expression(_path(name), value), stored
+            yield _path(name), _is_relative_expression(_path(name), value), _evaluated(value)
         removed = stage.get("$unset", ())
         for name in [removed] if isinstance(removed, str) else removed:
             yield _path(name), False, _UNKNOWN
@@ -88,6 +87,13 @@ def _stored(operator: str, operand: object) -> object:
     if operator == "$currentDate":
         return _now()
     return operand if operator in _STORING_OPERATORS else _UNKNOWN
+
+
+def _evaluated(expression: object) -> object:
+    """Return what a pipeline's expression stores, unless a field or a variable decides that."""
+    if expression == "$$NOW":
+        return _now()
+    return expression if next(_references(expression), None) is None else _UNKNOWN
 
 
 def _now() -> dt.datetime:
