@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import os
 import pickle
 from collections.abc import Callable
@@ -159,3 +160,18 @@ async def test_client_emits_events_for_retries_and_refusals(store: Store) -> Non
         ("gave_up", "update", AutoReconnect.__name__),
         ("refused", "update", "RetryRefusedError"),
     ]
+
+
+@pytest.mark.parametrize("name", ["MongoClient", "AsyncMongoClient"])
+@pytest.mark.parametrize("part", [lambda cls: cls, lambda cls: cls.__init__], ids=["class", "init"])
+async def test_library_that_reads_the_signature_passes_pymongos_options(name, part) -> None:
+    client_class = getattr(saferetry, name)
+    accepted = inspect.signature(part(client_class)).parameters
+    expected = inspect.signature(part(getattr(pymongo, name))).parameters
+    assert list(expected) == [each for each in accepted if each not in ("args", "saferetry")]
+
+    options = {"host": "127.0.0.1", "port": 1, "tz_aware": True, "expire_after": 60}
+    client = client_class(connect=False, **{key: options[key] for key in options.keys() & accepted})
+    assert list(client.topology_description.server_descriptions()) == [("127.0.0.1", 1)]
+    assert client.codec_options.tz_aware
+    await done(client.close())

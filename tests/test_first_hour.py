@@ -46,6 +46,15 @@ def test_client_without_a_timeout_warns_once_and_sets_none(client_class, options
 
 
 @pytest.mark.usefixtures("new_process")
+def test_warning_does_not_advise_a_variable_that_none_overrides(monkeypatch, caplog):
+    monkeypatch.setenv(VARIABLE, "10000")
+    MongoClient(URI, connect=False, socketTimeoutMS=None).close()
+    (warning,) = caplog.messages
+    assert f"overrides {VARIABLE}" in warning
+    assert f"set {VARIABLE}" not in warning
+
+
+@pytest.mark.usefixtures("new_process")
 @pytest.mark.parametrize(
     ("query", "options", "variable"),
     [

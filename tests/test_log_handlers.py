@@ -7,8 +7,8 @@ from contextlib import ExitStack
 import pytest
 from pymongo.errors import AutoReconnect
 
-from saferetry import MongoClient
-from tests.support import fail_command, random_name
+from saferetry import AsyncMongoClient, MongoClient
+from tests.support import eventually, fail_command, random_name
 from tests.support.driving import api, done, short_heartbeats
 from tests.support.service import service
 
@@ -77,6 +77,31 @@ def test_a_log_handler_may_create_its_client_on_first_use(mongod, admin, databas
         log_to(connect)
         logging.getLogger("shop").warning("started")
     assert admin[database_name].log.distinct("text") == ["started"]
+
+
+@pytest.mark.parametrize("client_class", [MongoClient, AsyncMongoClient])
+@pytest.mark.parametrize(
+    ("options", "warning"),
+    [({}, "has no timeout"), ({"retryWrites": False, "socketTimeoutMS": 0}, "retryWrites=false")],
+)
+def test_a_client_may_be_created_under_a_lock_that_a_log_handler_needs(
+    client_class, options, warning, monkeypatch
+):
+    monkeypatch.setattr("saferetry.client._timeout_warning", threading.Lock())
+    creation = threading.Lock()
+    creator = threading.current_thread()
+    logged = []
+
+    class Lazy(logging.Handler):
+        def emit(self, record):
+            assert threading.current_thread() is not creator, "this would be a deadlock"
+            with creation:
+                logged.append(record.getMessage())
+
+    monkeypatch.setattr(logging.getLogger("saferetry"), "handlers", [Lazy()])
+    with creation:
+        client_class("mongodb://127.0.0.1:1", connect=False, **options)
+    eventually(lambda: any(warning in text for text in logged))
 
 
 async def test_a_warning_in_a_handler_is_written_outside_its_transaction(service, log_to):

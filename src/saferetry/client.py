@@ -14,8 +14,10 @@ import pymongo
 from pymongo.client_options import ClientOptions
 
 from saferetry import _deprecated
+from saferetry._base.background_log import logging_in_background
 from saferetry._base.deadline import current_deadline, current_poll
 from saferetry._base.secrets import handles_secrets
+from saferetry._base.signatures import with_parameters_of
 from saferetry._base.steps import Steps
 from saferetry._base.thread_context import isolate_new_threads
 from saferetry._base.validation import require
@@ -45,9 +47,13 @@ _DocumentType = TypeVar("_DocumentType", bound=Mapping[str, Any])
 
 _NO_TIMEOUT = (
     "This MongoClient has no timeout: an operation can hang for as long as the network does, and "
-    "no maxTimeMS is sent. Add socketTimeoutMS=10000 to the URI, or set "
-    "SAFERETRY_SOCKET_TIMEOUT_MS=10000; choose more than your slowest query takes. To keep waiting "
-    "without this warning, set either to 0"
+    "no maxTimeMS is sent. %s; choose more than your slowest query takes. To keep waiting without "
+    "this warning, choose 0"
+)
+_ADD_TIMEOUT = "Add socketTimeoutMS=10000 to the URI, or set SAFERETRY_SOCKET_TIMEOUT_MS=10000"
+_REPLACE_TIMEOUT = (
+    "It was given a timeout without a number, such as socketTimeoutMS=None, which overrides "
+    "SAFERETRY_SOCKET_TIMEOUT_MS. Pass socketTimeoutMS=10000 in its place"
 )
 _timeout_warning = threading.Lock()  # acquired once, and never released
 
@@ -63,6 +69,7 @@ class _RetryingClientMixin(ClientHooks):
 
     if not TYPE_CHECKING:  # type checkers infer the document type from PyMongo's own signature
 
+        @with_parameters_of(pymongo.MongoClient.__init__)
         @handles_secrets
         def __init__(self, *args: Any, saferetry: Settings | None = None, **kwargs: Any) -> None:
             require(
@@ -75,9 +82,10 @@ class _RetryingClientMixin(ClientHooks):
             if settings.socket_timeout_ms and not timeouts:
                 kwargs["socketTimeoutMS"] = settings.socket_timeout_ms
             super().__init__(*args, **kwargs)
-            self._configure_retries(self.options)
-            if not _wants_no_timeout(settings, timeouts):
-                _warn_without_timeout(self.options)
+            with logging_in_background():
+                self._configure_retries(self.options)
+                if not _wants_no_timeout(settings, timeouts):
+                    _warn_without_timeout(self.options, timeouts)
 
     def _configure_retries(self, options: ClientOptions) -> None:
         warn_if_untested()
@@ -189,11 +197,11 @@ def claim_timeout_warning() -> bool:
     return _timeout_warning.acquire(blocking=False)
 
 
-def _warn_without_timeout(options: ClientOptions) -> None:
+def _warn_without_timeout(options: ClientOptions, given: list[str]) -> None:
     """Warn if a client has no timeout, once for each process."""
     has_timeout = configured_socket_timeout(options) or options.timeout
     if not has_timeout and claim_timeout_warning():
-        _log.warning(_NO_TIMEOUT)
+        _log.warning(_NO_TIMEOUT, _REPLACE_TIMEOUT if given else _ADD_TIMEOUT)
 
 
 class MongoClient(_RetryingClientMixin, pymongo.MongoClient[_DocumentType]):  # type: ignore[misc]  # hooks
@@ -229,6 +237,7 @@ class MongoClient(_RetryingClientMixin, pymongo.MongoClient[_DocumentType]):  # 
 
     else:
 
+        @with_parameters_of(pymongo.MongoClient.__init__)
         def __new__(cls, *args: Any, saferetry: Settings | None = None, **kwargs: Any) -> Any:  # noqa: D102
             # Tests that were written for release 0.1 rely on this to stay off the real server.
             if getattr(pymongo.MongoClient, "__module__", None) == "mongomock.patch":

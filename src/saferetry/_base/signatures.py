@@ -13,10 +13,12 @@ import sys
 import typing
 from collections.abc import Callable, Collection, Mapping
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, TypeVar
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format, get_annotations
+
+_Method = TypeVar("_Method", bound=Callable[..., object])
 
 
 def signature_of(function: Callable[..., object]) -> inspect.Signature:
@@ -29,6 +31,25 @@ def signature_of(function: Callable[..., object]) -> inspect.Signature:
     if sys.version_info >= (3, 14):
         return inspect.signature(function, annotation_format=Format.FORWARDREF)
     return inspect.signature(function)
+
+
+def with_parameters_of(inherited: Callable[..., object]) -> Callable[[_Method], _Method]:
+    """Decorate a method so that its signature names what it passes on in `*args` and `**kwargs`.
+
+    Some libraries pass only the options that they find in a constructor's signature.
+    """
+
+    def decorate(method: _Method) -> _Method:
+        signature = signature_of(method)
+        first, *own = signature.parameters.values()
+        _, *passed_on = signature_of(inherited).parameters.values()
+        named = [each for each in passed_on if each.kind is not each.VAR_POSITIONAL]
+        parameters = {each.name: each for each in (first, *named, *own)}
+        in_order = sorted(parameters.values(), key=lambda each: each.kind)
+        vars(method)["__signature__"] = signature.replace(parameters=in_order)
+        return method
+
+    return decorate
 
 
 def annotation_of(
