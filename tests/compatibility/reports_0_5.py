@@ -6,15 +6,10 @@ from tests.compatibility import consumer_0_5, reports_0_4
 def commands(uri, kafka):
     """Return each command's arguments, by a name for it."""
     return {
-        **reports_0_4.commands(uri, kafka),
         "status of a stopped consumer": ("status", consumer_0_5.REFERENCE, "--kafka", kafka),
         "records show of a read": ("records", "show", "tests.compatibility.handlers_0_5:app", "only_reading", "orders/1/1"),
         "doctor with facts": ("doctor", uri, "--facts"),
     }
-
-
-def run_all(uri, kafka):
-    return [{"name": name, **reports_0_4.run(arguments)} for name, arguments in commands(uri, kafka).items()]
 
 
 def differences(released, current):

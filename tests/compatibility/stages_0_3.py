@@ -20,6 +20,7 @@ from tests.compatibility import command_line, consumer_0_2, consumer_0_3, handle
 from tests.compatibility.consumer_0_2 import run_until
 from tests.compatibility.handlers_0_2 import DATABASE
 
+DEAD_LETTERS = consumer_0_3.DEAD_LETTERS
 TOPICS_OF_0_2 = ("handled", "owed")  # their offsets have a count of failures and an unsent dead letter
 _MODULES = ("", ".errors", ".events", ".kafka", ".testing", ".pytest_plugin", ".integrations.django", ".integrations.flask")
 _CLASSES = ("saferetry:App", "saferetry:Message", "saferetry.kafka:Budget", "saferetry.kafka:PollBudget")

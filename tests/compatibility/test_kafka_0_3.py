@@ -5,9 +5,10 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 
 from saferetry import MongoClient
 from saferetry.errors import SafeRetryError
-from tests.compatibility import command_line, consumer_0_2, fixtures, metrics_0_3, processes, restore_0_3, stages_0_3
+from tests.compatibility import command_line, consumer_0_2, fixtures, metrics_0_3, processes, stages_0_3
 from tests.compatibility import consumer_0_3 as service
 from tests.compatibility.consumer_0_2 import run_until
+from tests.compatibility.harness.release import restore_0_3
 from tests.support.broker import Broker
 
 pytestmark = pytest.mark.xdist_group("kafka_0_3")

@@ -11,9 +11,10 @@ from bson import json_util
 
 from saferetry import MongoClient
 from saferetry.errors import SafeRetryError
-from tests.compatibility import command_line, fixtures, metrics_0_3, processes, reports_0_4, restore_0_4, stages_0_4
+from tests.compatibility import command_line, fixtures, metrics_0_3, processes, reports_0_4, stages_0_4
 from tests.compatibility import consumer_0_4 as service
 from tests.compatibility.consumer_0_2 import run_until
+from tests.compatibility.harness.release import restore_0_4
 from tests.support.broker import Broker
 
 pytestmark = pytest.mark.xdist_group("kafka_0_4")

@@ -1,6 +1,6 @@
-"""A consumer continues with the offsets, refusals and dead letters of 0.5, and the commands report them in the same JSON.
+"""A consumer continues with the offsets, refusals and dead letters of 0.5 and of each later release.
 
-The broker is new, so Kafka has no offsets to help it.
+The commands report them in the same JSON. The broker is new, so Kafka has no offsets to help it.
 """
 
 import json
@@ -11,37 +11,37 @@ from bson import json_util
 
 from saferetry import MongoClient
 from saferetry.errors import SafeRetryError
-from tests.compatibility import consumer_0_4, consumer_0_5, fixtures, metrics_0_3, processes, reports_0_5, restore_0_5, stages_0_5
+from tests.compatibility import consumer_0_4, consumer_0_5, reports_0_5, stages_0_5
 from tests.compatibility import test_kafka_0_4 as checks
 from tests.compatibility.consumer_0_2 import run_until
-from tests.support.broker import Broker
+from tests.compatibility.harness.brokers import restored_broker
+from tests.compatibility.harness.release import each_release_since
+from tests.compatibility.harness.stages import run_commands
 
 pytestmark = pytest.mark.xdist_group("kafka_0_5")
-STORED = restore_0_5.load()
+release = each_release_since("0.5")
 
 
 @pytest.fixture(scope="module")
-def kafka():
+def kafka(release):
     """One broker for all tests. Those that only read come first, and only one produces to each topic."""
-    with Broker(dedicated=True) as broker:
-        stages_0_5.create_topics(broker)
-        for letter in STORED["dead_letters"]:
-            broker.produce(consumer_0_4.DEAD_LETTERS, letter["value"], key=letter["key"], headers=dict(letter["headers"]))
+    with restored_broker(release) as broker:
         yield broker
 
 
 @pytest.fixture
-def database(mongod, admin, kafka):
+def database(release, mongod, admin, kafka):
     consumer_0_4.fixes.clear()
-    with restore_0_5.restored(admin, kafka) as database, MongoClient(mongod.uri) as client:
-        stages_0_5.connect(client)
+    with release.restored(admin, kafka) as database, MongoClient(mongod.uri) as client:
+        release.connect(client)
         yield client[database.name]
 
 
-def test_the_commands_print_what_they_did(database, mongod, kafka):
-    printed = reports_0_5.run_all(f"mongodb://127.0.0.1:{mongod.port}/{database.name}?directConnection=true", kafka.address)
-    assert list(map(itemgetter("name"), printed)) == list(map(itemgetter("name"), STORED["reports"]))
-    for released, current in zip(STORED["reports"], json_util.loads(json.dumps(printed)), strict=True):
+def test_the_commands_print_what_they_did(release, database, mongod, kafka):
+    reports = release.load()["reports"]
+    printed = run_commands(release, f"mongodb://127.0.0.1:{mongod.port}/{database.name}?directConnection=true", kafka.address)
+    assert list(map(itemgetter("name"), printed)) == list(map(itemgetter("name"), reports))
+    for released, current in zip(reports, json_util.loads(json.dumps(printed)), strict=True):
         assert reports_0_5.differences(released, current) == []
 
 
@@ -52,7 +52,7 @@ def test_a_redrive_leaves_out_redriven_and_discarded_letters(database, kafka):
 def test_a_refused_offset_stays_refused_until_a_seek(database, kafka):
     with pytest.raises(SafeRetryError, match="another message in the place"):
         run_until(consumer_0_5.consumer_of("audits"), kafka, database.audited.find_one)
-    stages_0_5.resume_consumers(database, kafka)
+    stages_0_5.finish_work(database, kafka)
     assert sorted(each["origin"] for each in database.audited.find()) == ["audits/1", "imports/1"]
 
 
@@ -70,8 +70,6 @@ def test_stored_failures_count_towards_the_limit(database, kafka):
     checks.test_stored_failures_count_towards_the_limit(database, kafka)
 
 
-def test_every_metric_keeps_its_name_type_and_labels(kafka, mongod, database_name):
-    kafka.create_topic(metrics_0_3.TOPIC)
-    kafka.produce(metrics_0_3.TOPIC, b"order")
-    current = processes.call("metrics_0_5:main", mongod.uri, database_name, kafka.address)
-    assert [metric for metric in fixtures.load("api_0_5")["metrics"] if metric not in current] == []
+def test_every_metric_keeps_its_name_type_and_labels(release, kafka, mongod, database_name):
+    current = release.measure(mongod.uri, database_name, kafka)
+    assert [metric for metric in release.load_api()["metrics"] if metric not in current] == []

@@ -7,9 +7,9 @@ import pytest
 
 from saferetry import MongoClient
 from tests.compatibility import outbox_0_3 as service
-from tests.compatibility import restore_0_3
 from tests.compatibility.consumer_0_2 import run_until
 from tests.compatibility.handlers_0_3 import PARCEL, RECEIPT, describe
+from tests.compatibility.harness.release import restore_0_3
 from tests.support import eventually
 from tests.support.topic_reader import read_to_end
 

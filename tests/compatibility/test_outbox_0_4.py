@@ -4,9 +4,9 @@ import pytest
 
 from saferetry import MongoClient
 from tests.compatibility import outbox_0_3 as service
-from tests.compatibility import restore_0_4
 from tests.compatibility.consumer_0_2 import run_until
 from tests.compatibility.handlers_0_3 import describe
+from tests.compatibility.harness.release import restore_0_4
 from tests.compatibility.test_outbox_0_3 import ARGUMENTS, MESSAGES, counts, run_calls
 from tests.support.topic_reader import read_to_end
 

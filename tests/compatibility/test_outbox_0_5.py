@@ -1,18 +1,20 @@
-"""The messages and calls that 0.5 left in the outbox are delivered, with their ids."""
+"""The messages and calls that 0.5 or a later release left in the outbox are delivered, with their ids."""
 
 import pytest
 
 from saferetry import MongoClient
 from tests.compatibility import outbox_0_3 as service
-from tests.compatibility import restore_0_5
 from tests.compatibility import test_outbox_0_4 as checks
+from tests.compatibility.harness.release import each_release_since
+
+release = each_release_since("0.5")
 
 
 @pytest.fixture
-def app(mongod, admin, monkeypatch):
+def app(release, mongod, admin, monkeypatch):
     service.calls.clear()
-    monkeypatch.setattr(checks, "ITEMS", restore_0_5.load()["saferetry_outbox"])
-    with restore_0_5.restored(admin), MongoClient(mongod.uri) as service.app.client:
+    monkeypatch.setattr(checks, "ITEMS", [item for item in release.load()["saferetry_outbox"] if item["app"] == service.app.name])
+    with release.restored(admin), MongoClient(mongod.uri) as service.app.client:
         yield service.app
 
 

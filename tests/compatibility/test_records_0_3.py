@@ -9,8 +9,8 @@ from bson import ObjectId
 from saferetry import AsyncMongoClient, Message, MongoClient
 from saferetry.errors import KeyReusedError
 from tests.compatibility import handlers_0_3 as service
-from tests.compatibility import restore_0_3
 from tests.compatibility.handlers_0_2 import MOMENT, aiokafka_message, confluent_message
+from tests.compatibility.harness.release import restore_0_3
 
 RESULTS = dict(restore_0_3.load()["results"])
 

@@ -8,10 +8,11 @@ from bson import ObjectId
 
 from saferetry import AsyncMongoClient, MongoClient
 from saferetry.errors import KeyReusedError
-from tests.compatibility import handlers_0_3, restore_0_4
+from tests.compatibility import handlers_0_3
 from tests.compatibility import handlers_0_4 as service
 from tests.compatibility.handlers_0_2 import MOMENT, aiokafka_message, confluent_message
 from tests.compatibility.handlers_0_3 import PARCEL, Order, describe
+from tests.compatibility.harness.release import restore_0_4
 
 RESULTS = dict(restore_0_4.load()["results"])
 

@@ -1,23 +1,26 @@
-"""Work that 0.5 finished is skipped, and its records still tell other work from it."""
+"""Work that 0.5 or a later release finished is skipped, and its records still tell other work from it."""
 
 import pytest
 
 from saferetry import AsyncMongoClient, MongoClient
 from saferetry.errors import KeyReusedError
-from tests.compatibility import handlers_0_4, restore_0_5
+from tests.compatibility import handlers_0_4
 from tests.compatibility import handlers_0_5 as service
 from tests.compatibility.handlers_0_2 import confluent_message
 from tests.compatibility.handlers_0_3 import describe
 from tests.compatibility.handlers_0_5 import sent
+from tests.compatibility.harness.release import each_release_since, releases_since
 
-RESULTS = dict(restore_0_5.load()["results"])
-CALLS = handlers_0_4.CALLS | service.CALLS
+RESULTS = {release: dict(release.load()["results"]) for release in releases_since("0.5")}
+CALLS = [(release, name) for release, results in RESULTS.items() for name in sorted(results.keys() - {"async"} | release.calls.keys())]
+
+release = each_release_since("0.5")
 
 
 @pytest.fixture(scope="module")
-def database(mongod, admin):
-    with restore_0_5.restored(admin) as database, MongoClient(mongod.uri) as client:
-        service.connect(client)
+def database(release, mongod, admin):
+    with release.restored(admin) as database, MongoClient(mongod.uri) as client:
+        release.connect(client)
         yield database
 
 
@@ -26,16 +29,16 @@ def no_executions_yet(database):
     service.executions.clear()
 
 
-@pytest.mark.parametrize("name", sorted(RESULTS.keys() - {"async"} | CALLS.keys()))
-def test_a_finished_call_is_skipped_and_returns_the_same_value_and_type(name):
-    assert describe(CALLS[name]()) == RESULTS[name]
+@pytest.mark.parametrize(("release", "name"), CALLS, indirect=["release"], ids=str, scope="module")
+def test_a_finished_call_is_skipped_and_returns_the_same_value_and_type(release, name):
+    assert describe(release.calls[name]()) == RESULTS[release][name]
     assert service.executions == []
 
 
-async def test_finished_async_calls_are_skipped(mongod):
+async def test_finished_async_calls_are_skipped(release, mongod):
     async with AsyncMongoClient(mongod.uri) as client:
         handlers_0_4.connect_async(client)
-        assert describe(await handlers_0_4.async_calls()) == RESULTS["async"]
+        assert describe(await handlers_0_4.async_calls()) == RESULTS[release]["async"]
     assert service.executions == []
 
 

@@ -1,37 +1,15 @@
 """Release 0.3 works beside this one, and continues its work after a downgrade."""
 
-import json
-import sys
-from contextlib import ExitStack
-from pathlib import Path
-
 import pytest
 
-from tests import compatibility
 from tests.compatibility import outbox_0_3, processes, stages_0_3
 from tests.compatibility.handlers_0_2 import DATABASE
+from tests.compatibility.harness.release import Release
+from tests.compatibility.harness.rolling import PARTITIONS, roll_up_and_back
 from tests.compatibility.upgrade import releases
-from tests.compatibility.upgrade.test_rolling_0_2 import PARTITIONS, PATIENCE, Deployment
-from tests.support import eventually
-from tests.support.broker import Process
-from tests.support.shop import consumer_settings
 from tests.support.topic_reader import read_to_end
 
 pytestmark = [pytest.mark.history, pytest.mark.apache_kafka, pytest.mark.timeout(600)]
-PROGRAM = str(Path(compatibility.__file__).with_name("program_0_3.py"))
-
-
-class OutboxDeployment(Deployment):
-    def start(self, member, source):
-        kafka = json.dumps(consumer_settings(self.shop.kafka, {"session.timeout.ms": 6_000}))
-        command = [sys.executable, PROGRAM, self._role, self._uri, self.shop.name, member, kafka]
-        process = Process(command, self._folder / f"{member}.log", {"PYTHONPATH": str(source)})
-        process.start()
-        self._cleanup.callback(process.kill)
-        self.members[member] = process
-
-    def is_drained(self):
-        return super().is_drained() and not self.shop.db.saferetry_outbox.find_one()
 
 
 @pytest.mark.parametrize("role", ["caller", "consumer"])
@@ -39,20 +17,8 @@ def test_an_upgrade_and_a_downgrade_do_all_work_once(role, open_shop, uri, tmp_p
     shop = open_shop(partitions=PARTITIONS)
     placed = f"{shop.name}.placed"
     shop.kafka.create_topic(placed)
-    shop.db.create_collection("effects")
-    old = releases.extract("0.3", tmp_path)
-    new = releases.CURRENT
-    with ExitStack() as cleanup:
-        deployment = OutboxDeployment(role, shop, uri, tmp_path, cleanup)
-        for number, source in enumerate([old, old, new, new, old, old]):
-            if len(deployment.members) == 2:
-                deployment.stop_oldest()
-            deployment.start(str(number), source)
-            eventually(deployment.all_members_share_a_round, PATIENCE)
-            effect = shop.db.effects.find_one({"member": str(number)})
-            assert effect["source"].startswith(str(source))
+    everything = roll_up_and_back(Release("0.3"), role, shop, uri, tmp_path)
 
-    everything = list(range(deployment.submitted))
     assert sorted(map(int, shop.effects)) == everything
     assert sorted(int(each.value()) for each in read_to_end(shop.kafka, placed)) == everything
     mails = {(int(mail["value"]), mail["key"]) for mail in shop.db.mails.find()}

@@ -1,0 +1,10 @@
+"""Records, restores and runs any release from 0.3 on. A new release changes nothing here.
+
+A release consists of its commit in `upgrade/releases.py`, the files `data/api_0_N.json` and
+`data/stored_0_N.json`, and programs for what was new in it. It inherits all that it does not add:
+
+- `stages_0_N` adds to what the earlier releases do when they are recorded; see `stages`.
+- `program_0_N` replaces the service of the rolling deploy.
+- `metrics_0_N` replaces the program that prints the metrics.
+- A test module with `each_release_since` also runs on the data of every later release.
+"""
