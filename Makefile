@@ -12,7 +12,7 @@
 #   make alerts        the tests of the example's alert rules; needs Prometheus's promtool: PROMTOOL=its-path
 #   make test-kafka    the Kafka tests on Apache Kafka; needs Java 17 and Maven. Another client: CONFLUENT_KAFKA=2.13.0
 #                      on another broker, also for the chaos runs: KAFKA_VERSION=3.9 or 4.2
-#   make test-upgrade  releases 0.1 to 0.5 beside this one, on Apache Kafka; needs the git history
+#   make test-upgrade  releases 0.1 to 0.6 beside this one, on Apache Kafka; needs the git history
 #   make chaos         consumers under faults on three Kafka brokers: MESSAGES=20000 MODES=batch PROTOCOLS=consumer
 #   make chaos-outbox  topic to MongoDB to topic under faults: MESSAGES=20000 MODES=batch TOPOLOGY=sharded BROKERS=3 ROUNDS=20
 #   make chaos-leaderless relays commit while crashed brokers leave their partitions without a leader: COMMITS=100
