@@ -11,6 +11,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
+from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -78,6 +79,17 @@ class ProducerSpentError(Exception):
     """Nothing has failed, but the next batch needs a new producer epoch."""
 
 
+@dataclass(frozen=True, slots=True)
+class Commit:
+    """What a receipt says about the transaction that has committed it.
+
+    Attributes:
+        layout: Where its messages are. None if release 0.5 or earlier has sent them.
+    """
+
+    layout: Layout | None
+
+
 class _Failure(NamedTuple):
     error: KafkaError
     topic: str | None = None
@@ -130,10 +142,8 @@ class TransactionalProducer:
         """Return the ID of the Kafka cluster, on which the reader must stay from now on."""
         return self._wait_for(self.reader.identify_cluster, "a broker")
 
-    def find_commit(self, topics: Sequence[str], receipt: int) -> Layout | bool:
-        """Return the layout of the batch with this receipt, or False if it was not committed.
-
-        True stands for a commit of an earlier release, which has recorded no layout.
+    def find_commit(self, topics: Sequence[str], receipt: int) -> Commit | None:
+        """Return the commit of the batch with this receipt, or None if Kafka has no such receipt.
 
         Raises:
             ProducerSpentError: The receipt has missed its marker, which `close` makes up for.
@@ -143,10 +153,12 @@ class TransactionalProducer:
             return [each for each in self._read_receipts(places) if each.offset == receipt]
 
         found = matching([Place(topic, 0) for topic in topics])
+        if not found:
+            return None
         if not any(each.metadata for each in found):
-            return bool(found)
+            return Commit(layout=None)
         places = [Place(each.topic, number) for each in found for number in range(width_in(each))]
-        return layout_in(matching(places))
+        return Commit(layout_in(matching(places)))
 
     def topic_error(self, topic: str) -> str | None:
         """Return the error's name if a topic is missing or hidden, which `send` would wait out."""

@@ -76,13 +76,13 @@ class Term:
         if batch is None or not batch.ids:
             return
         # A finished batch needs no receipt, and its topic may no longer be accessible.
-        commit = is_unfinished and self.producer.find_commit(batch.topics, batch.receipt)
-        if commit is False:
+        commit = self.producer.find_commit(batch.topics, batch.receipt) if is_unfinished else None
+        if not commit:
             self.proof.doubt(batch.topics)
-        elif commit is True:
+        elif commit.layout is None:
             self.run_steps(self.pending.delete(batch.ids))
         else:
-            self.proof.finish(batch, commit)
+            self.proof.finish(batch, commit.layout)
         self._forget_batch()
 
     def settle_held(self, keep_lease: Callable[[], None]) -> None:
