@@ -167,8 +167,9 @@ _RECEIPT_READER = _Role(
         "allow.auto.create.topics": False,
         "auto.offset.reset": "error",
         "enable.partition.eof": True,
-        "fetch.wait.max.ms": 100,
+        "fetch.wait.max.ms": 10,  # the next fetch waits for the end of an empty one
         "queued.min.messages": 1,
+        "fetch.queue.backoff.ms": 1,  # by default, that full queue delays the next fetch by 1 s
     },
     ignored=_IGNORED_BY_RELAY,
     drops_group_callbacks=True,
