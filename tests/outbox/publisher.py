@@ -18,13 +18,17 @@ TIMEOUT = 90.0  # seconds
 
 
 @contextmanager
-def open_transaction(kafka, topic):
-    """Keep readers of partition 0 waiting for another producer, which then aborts."""
+def open_transaction(kafka, topic, places=None):
+    """Keep readers of partition 0, or of these topics and partitions, waiting.
+
+    They wait for another producer, which aborts at the end of the block.
+    """
     settings = {"transactional.id": topic, "transaction.timeout.ms": 300_000, "log_level": 0}
     with Producer({"bootstrap.servers": kafka.address, **settings}) as producer:
         producer.init_transactions(TIMEOUT)
         producer.begin_transaction()
-        producer.produce(topic, "foreign", "foreign", partition=0)
+        for name, partition in places or [(topic, 0)]:
+            producer.produce(name, "foreign", "foreign", partition=partition)
         assert producer.flush(TIMEOUT) == 0
         try:
             yield

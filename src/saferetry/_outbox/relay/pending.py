@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from bson import ObjectId
-from pymongo import UpdateMany
+from pymongo import DeleteMany, UpdateMany
 from pymongo.read_concern import ReadConcern
 
 from saferetry import events
@@ -99,11 +99,13 @@ class PendingMessages:
         messages = yield cursor.sort([("held.last", -1), ("ts", -1)]).limit(1).to_list
         return messages[0] if messages else None
 
-    def delete_held(self, through: Span) -> Steps[None]:
-        """Remove a partition's held messages up to the end of a span."""
-        offsets = {"$gte": 0, "$lte": through.last}
-        query = self._ours({"app": self._app, **_in(through.place), "held.last": offsets})
-        yield lambda: self._collection.delete_many(query, **self._session)
+    def delete_held(self, *through: Span) -> Steps[None]:
+        """Remove the held messages of each span's partition, up to the end of that span."""
+        deletes = []
+        for span in through:
+            held = {**_in(span.place), "held.last": {"$gte": 0, "$lte": span.last}}
+            deletes.append(DeleteMany(self._ours({"app": self._app, **held})))
+        yield lambda: self._collection.bulk_write(deletes, ordered=False, **self._session)
 
     def release(self, since: Span) -> Steps[None]:
         """Return a partition's held messages to their place in the queue, from a span onwards."""

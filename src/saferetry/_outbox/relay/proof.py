@@ -19,8 +19,10 @@ whatever is sent again is the end of what was sent before, and each key ends wit
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from saferetry._base import clock
 from saferetry._driver.types import Document
@@ -29,6 +31,8 @@ from saferetry._outbox.relay.pending import PendingMessages
 from saferetry._outbox.relay.reader import Reader
 from saferetry._outbox.relay.spans import Layout, Place, Span
 from saferetry._runtime.blocking import StepRunner
+
+_MAX_DELETED = 5_000  # held messages, after which a command takes no further span
 
 # All durations are in seconds.
 _MARKER_PAUSES = (0.0, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128)
@@ -57,6 +61,14 @@ class Standstill:
     since: float
     forced_after: float = 0.0
     checked_after: float = 0.0
+
+
+class _Look(NamedTuple):
+    """A topic's last stable offsets, whether all its held partitions have one, and their time."""
+
+    offsets: dict[Place, int]
+    is_complete: bool
+    at: float
 
 
 class Proof:
@@ -129,30 +141,36 @@ class Proof:
             The partitions in which to force a marker, each with the message to abort there. That is
             its last one, which does no harm even if Kafka skips this marker as well.
         """
-        stuck = {}
-        for topic, partitions in list(self._held.items()):
-            if clock.monotonic() < self._sweep_at.get(topic, 0.0):
-                continue
-            keep_lease()
-            offsets = self._reader.stable_offsets(partitions)
-            has_passed = any(partitions[place][0].last < end for place, end in offsets.items())
-            if has_passed and not self._reader.confirm_cluster(topic):
-                offsets = {}  # they may be a mirror's
-            pause = _SWEEP_INTERVAL if len(offsets) == len(partitions) else _UNANSWERED_INTERVAL
-            if topic in self.doubted:
-                self._resolve_doubts(offsets, keep_lease)
-            else:
-                self._delete_stable(offsets)
-            for place, spans in list(partitions.items()):
+        looks = {}
+        for topic in list(self._held):
+            if clock.monotonic() >= self._sweep_at.get(topic, 0.0):
                 keep_lease()
-                if not self._lacks_marker(spans, offsets.get(place)):
+                looks[topic] = self._look_at(topic)
+        offsets = {place: end for look in looks.values() for place, end in look.offsets.items()}
+        doubted = {place: end for place, end in offsets.items() if place.topic in self.doubted}
+        self._delete_stable({place: end for place, end in offsets.items() if place not in doubted})
+        self._resolve_doubts(doubted, keep_lease)
+        stuck = {}
+        for topic, look in looks.items():
+            for place, spans in list(self._held.get(topic, {}).items()):
+                keep_lease()
+                if not self._lacks_marker(spans, look.offsets.get(place), look.at):
                     continue
                 if message := self._run(self._pending.last_held(place)):
                     stuck[place] = message
                 else:  # someone has given them up
                     self._keep(place, [])
+            pause = _SWEEP_INTERVAL if look.is_complete else _UNANSWERED_INTERVAL
             self._sweep_at[topic] = clock.monotonic() + pause
         return stuck
+
+    def _look_at(self, topic: str) -> _Look:
+        partitions = self._held[topic]
+        offsets = self._reader.stable_offsets(partitions)
+        has_passed = any(partitions[place][0].last < end for place, end in offsets.items())
+        if has_passed and not self._reader.confirm_cluster(topic):
+            offsets = {}  # they may be a mirror's
+        return _Look(offsets, len(offsets) == len(partitions), clock.monotonic())
 
     def _await_markers(self, spans: list[Span]) -> list[Span]:
         """Give Kafka a moment to write a commit's markers, and return the spans still unstable."""
@@ -167,31 +185,42 @@ class Proof:
         return spans
 
     def _delete_stable(self, offsets: dict[Place, int]) -> None:
-        passed = [place for place, end in offsets.items() if self._spans_in(place)[0].last < end]
+        passed = [
+            span
+            for place, end in offsets.items()
+            for span in self._spans_in(place)
+            if span.last < end
+        ]
         if passed:
             self._run(self._lease.renew())  # so no successor's abort has moved those offsets
-        for place in passed:
-            self._delete([span for span in self._spans_in(place) if span.last < offsets[place]])
+            self._delete(passed)
 
     def _resolve_doubts(self, offsets: dict[Place, int], keep_lease: Callable[[], None]) -> None:
         """Look for the last span of each partition, until one is found or none is left.
 
         An abort undoes everything since the last marker, so a visible span proves the earlier ones.
         """
+        arrived: list[Span] = []
         for place, end in offsets.items():
             while (spans := self._spans_in(place)) and spans[-1].last < end:
                 keep_lease()
                 is_visible = self._reader.is_visible(spans[-1])
-                if is_visible is None:
-                    break
                 if is_visible:
-                    self._delete(spans)
-                else:
-                    self._release(spans[-1:], "Kafka does not show them after an abort")
+                    arrived += spans
+                if is_visible is not False:
+                    break
+                self._release(spans[-1:], "Kafka does not show them after an abort")
+        self._delete(arrived)
 
-    def _lacks_marker(self, spans: list[Span], stable: int | None) -> bool:
-        """Deal with a partition that stands still, and return whether to force a marker in it."""
-        place, now = spans[0].place, clock.monotonic()
+    def _lacks_marker(self, spans: list[Span], stable: int | None, now: float) -> bool:
+        """Deal with a partition that stands still, and return whether to force a marker in it.
+
+        Args:
+            spans: Its held messages.
+            stable: Its last stable offset, if Kafka has told it.
+            now: When Kafka was asked. A wait for MongoDB since then says nothing about Kafka.
+        """
+        place = spans[0].place
         state = (None if stable is None else min(stable, spans[-1].last + 1), spans[-1].last)
         standstill = self._standstills.get(place)
         if standstill is None or standstill.state != state:
@@ -229,9 +258,12 @@ class Proof:
             self._release(spans, "its log was replaced")
 
     def _delete(self, spans: Sequence[Span]) -> None:
-        """Delete a partition's first spans."""
-        self._run(self._pending.delete_held(spans[-1]))
-        self._keep(spans[0].place, self._spans_in(spans[0].place)[len(spans) :])
+        """Delete the first spans of some partitions, which come in the order of each log."""
+        for piece in _pieces(spans):
+            last_spans = {span.place: span for span in piece}
+            self._run(self._pending.delete_held(*last_spans.values()))
+            for place, count in Counter(span.place for span in piece).items():
+                self._keep(place, self._spans_in(place)[count:])
 
     def _release(self, spans: Sequence[Span], reason: str) -> None:
         """Return a partition's last spans to the queue."""
@@ -255,3 +287,17 @@ class Proof:
             del self._held[place.topic]
             self._sweep_at.pop(place.topic, None)
             self.doubted.discard(place.topic)
+
+
+def _pieces(spans: Iterable[Span]) -> Iterator[list[Span]]:
+    """Divide spans among commands, so that few of those that time out can be running at once."""
+    piece: list[Span] = []
+    size = 0
+    for span in spans:
+        piece.append(span)
+        size += span.size
+        if size >= _MAX_DELETED:
+            yield piece
+            piece, size = [], 0
+    if piece:
+        yield piece

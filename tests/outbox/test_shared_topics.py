@@ -1,0 +1,56 @@
+"""Another transactional producer in the relay's topics costs it little, and is named in the log."""
+
+import itertools
+
+import pytest
+
+import saferetry
+from saferetry import App
+from tests.outbox.publisher import TIMEOUT, Publisher, open_transaction
+from tests.support.commands import CommandLog
+
+pytestmark = [pytest.mark.apache_kafka, pytest.mark.timeout(300)]
+
+KEYS = "da"  # for the partitions 0 and 1
+
+
+@pytest.fixture
+def held_in_four_partitions(open_shop):
+    """A publisher whose relay has left a held message in each partition of two topics.
+
+    All of them have become stable since.
+    """
+    shop = open_shop(partitions=2)
+    publisher = Publisher(shop)
+    topics = [shop.name, f"{shop.name}.other"]
+    shop.kafka.create_topic(topics[1], 2)
+    with open_transaction(shop.kafka, shop.name, list(itertools.product(topics, range(2)))):
+        for topic, key in itertools.product(topics, KEYS):
+            publisher.publish(key, topic, key=key)
+        with publisher.relay(shutdown_timeout=6):
+            publisher.wait_until_held(4)
+    for topic in topics:
+        assert sorted(publisher.received(topic)) == sorted(KEYS)
+    return publisher, topics
+
+
+@pytest.mark.parametrize(
+    ("is_doubted", "limit", "deletes"), [(False, 5_000, 1), (True, 5_000, 1), (False, 2, 2)]
+)
+def test_the_held_messages_of_all_partitions_share_a_bounded_delete(
+    held_in_four_partitions, mongod, monkeypatch, is_doubted, limit, deletes
+):
+    publisher, topics = held_in_four_partitions
+    monkeypatch.setattr("saferetry._outbox.relay.proof._MAX_DELETED", limit, raising=False)
+    monkeypatch.setattr("saferetry._outbox.relay.reader._TIMEOUT", TIMEOUT)
+    if is_doubted:
+        publisher.leases.update_one({}, {"$set": {"batch.doubted": topics}})
+    log, shop = CommandLog(), publisher.shop
+    with (
+        saferetry.MongoClient(mongod.uri, event_listeners=[log]) as client,
+        publisher.relay(App(shop.name, client, database=shop.db.name)),
+    ):
+        publisher.wait_until_held(0)
+    assert log.sends("delete") == deletes
+    for topic in topics:
+        assert sorted(publisher.received(topic)) == sorted(KEYS)
