@@ -34,10 +34,10 @@ def short_socket_timeout(command: str, *, times: float = math.inf) -> Iterator[N
     """Make sync clients wait only briefly for the replies to the next commands of this name."""
     original = Connection.apply_timeout
 
-    def apply_timeout(connection: Connection, document: Any) -> float | None:
+    def apply_timeout(connection: Connection, cmd: Any) -> float | None:
         nonlocal times
-        timeout = original(connection, document)
-        if times > 0 and command in (document or ()):
+        timeout = original(connection, cmd)
+        if times > 0 and command in (cmd or ()):
             times -= 1
             connection.set_conn_timeout(0.2)
         return timeout
