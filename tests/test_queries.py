@@ -136,7 +136,8 @@ def test_the_outboxs_loops_read_only_what_they_deliver(app, database, log, is_up
             messages = PendingMessages(store, Lease(store), session)
             assert run(messages.topics()) == ["events"]
             ids = [message["_id"] for message in run(messages.oldest("events", 2))]
-            assert run(messages.take_charge(ids))
+            assert run(messages.leftovers(ids))
+            run(messages.take_charge(ids, 0))
             run(messages.mark(ids[0], "INVALID_RECORD"))
             if not is_upgraded:  # no relay runs here, which would add the index
                 span = Span(Place("events", 0), 0, 0, 1)

@@ -4,9 +4,12 @@ import threading
 from contextlib import ExitStack
 
 import pytest
+from pymongo import WriteConcern
 
 from saferetry._outbox.relay.pending import PendingMessages
 from saferetry._outbox.relay.producer import TransactionalProducer
+from saferetry._outbox.relay.proof import Proof
+from saferetry._outbox.relay.reader import Reader
 from tests.outbox.publisher import TIMEOUT, Publisher
 from tests.support import eventually
 from tests.support.clock import shorten_backoff
@@ -197,5 +200,47 @@ def test_a_paused_relay_cannot_delete_what_its_successor_has_found_lost(
     assert left == [2]
 
 
+def test_a_paused_successor_cannot_delete_what_a_late_write_has_held(
+    kafka, publisher, topic, commits, monkeypatch
+):
+    is_paused, may_wake, has_finished = (threading.Event() for _ in range(3))
+    finish, is_visible = Proof.finish, Reader.is_visible
+
+    def pause_once(*args, **options):
+        monkeypatch.setattr(Proof, "finish", finish)
+        is_paused.set()
+        may_wake.wait()
+        try:
+            finish(*args, **options)
+        finally:
+            has_finished.set()
+
+    def wake_after_the_abort(*args):
+        may_wake.set()
+        assert has_finished.wait(TIMEOUT)
+        left.append(publisher.outbox.count_documents({}))
+        return is_visible(*args)
+
+    left = []
+    monkeypatch.setattr(Proof, "finish", pause_once)
+    monkeypatch.setattr(Reader, "is_visible", wake_after_the_abort)
+    monkeypatch.setattr("saferetry._outbox.relay.lease.Lease.needs_renewal", False)
+    monkeypatch.setattr("saferetry._outbox.relay.lease._DURATION_MS", 3_600_000)
+    commits.append(without_leader(kafka, then=die))
+    publisher.publish("ab", topic)
+    with publisher.relay():
+        try:
+            assert is_paused.wait(TIMEOUT)
+            outbox = publisher.outbox.with_options(write_concern=WriteConcern("majority"))
+            outbox.update_many({}, {"$set": {"held": {"partition": 0, "first": 0, "last": 1}}})
+            publisher.expire_lease()
+            with publisher.relay():
+                assert delivered(publisher, topic) == list("ab")
+        finally:
+            may_wake.set()
+    assert left[0] == 2
+
+
 # On other releases, a successor never finds a committed message lost.
 test_a_paused_relay_cannot_delete_what_its_successor_has_found_lost.__test__ = SKIPS_MARKERS
+test_a_paused_successor_cannot_delete_what_a_late_write_has_held.__test__ = SKIPS_MARKERS

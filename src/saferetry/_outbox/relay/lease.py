@@ -1,13 +1,18 @@
 """The lease that elects one relay for each app, in the collection `saferetry_relay`.
 
     {_id: <app>, kafka_id: <transactional ID and group>, owner: <random>, until: <server time>,
-     term: <number>, batch: {topic, topics, receipt, ids, later_ids, doubted, cluster}}
+     term: <number>,
+     batch: {topic, topics, receipt, ids, later_ids, doubted, cluster, given_up, releasing}}
 
 `batch` describes the last Kafka transaction that may have been started. Only the owner can replace
 it, so a successor knows exactly which messages are in doubt. Safety does not depend on `until`.
 `term` grows with each acquisition. `doubted` lists the topics whose held messages an abort may have
-undone. `cluster` is the ID of the Kafka cluster that has the receipt and the held messages. A batch
-without IDs has been dealt with.
+undone. `cluster` is the ID of the Kafka cluster that has the receipt and the held messages. A
+batch without IDs has been dealt with.
+
+Two fields let a successor continue a write to the outbox that has timed out. `given_up` is the
+first term that has found no receipt for the batch. `releasing` is the first span of the held
+messages that were last returned to their queue, as [topic, partition, first, last, size].
 
 Earlier releases can take over at any time:
 
@@ -31,12 +36,15 @@ from pymongo import ReturnDocument
 from saferetry._base import clock, own_collections
 from saferetry._base.steps import Steps
 from saferetry._driver.types import AnySession, Document, in_session
+from saferetry._outbox.relay.spans import Place, Span
 from saferetry._outbox.store import OutboxStore
 
 COLLECTION = own_collections.RELAY.name
 
 _DURATION_MS = 10_000  # outlasts a few missed renewals; a standby waits this long after a crash
 _RENEWAL_INTERVAL = 2.0  # seconds
+# A renewal can be late by the holder's wait for the previous one, and for one other command.
+_WAITS_BETWEEN_RENEWALS = 2
 
 
 class LeaseLostError(Exception):
@@ -59,16 +67,20 @@ class Handover:
     Attributes:
         doubted: None if it is unknown in which topics a transaction was aborted.
         cluster_id: Where the last relay has sent its messages; None if it has not recorded that.
+        given_up: The first term that has found no receipt for the batch, if any has.
+        releasing: From this span on, a partition's held messages were being returned to the queue.
     """
 
     kafka_id: str
     batch: Batch | None
     doubted: list[str] | None
     cluster_id: str | None
+    given_up: int | None
+    releasing: Span | None
 
 
 class Lease:
-    """One relay's claim to an app's messages. Not thread-safe.
+    """One relay's claim to an app's messages. Only `extend` may be called by another thread.
 
     Attributes:
         term: The number of its latest acquisition, which is above that of every earlier one.
@@ -86,6 +98,7 @@ class Lease:
         )
         self._owner = secrets.token_hex(16)
         self._renewed_at = 0.0
+        self._last_wait = 0.0  # the seconds that the latest `acquire` has taken
 
     @property
     def needs_renewal(self) -> bool:
@@ -96,9 +109,14 @@ class Lease:
         """Take the lease, unless another relay holds it.
 
         The owner changes even if this relay held it before, which voids its delayed writes.
+
+        While MongoDB is slow to answer this relay, the holder's renewals are late too, and a
+        successor would do no better. The holder then gets correspondingly more time.
         """
         owner = secrets.token_hex(16)
-        is_free = {"$or": [{"$lte": ["$until", "$$NOW"]}, {"$eq": ["$owner", self._owner]}]}
+        grace_ms = int(_WAITS_BETWEEN_RENEWALS * self._last_wait * 1000)
+        has_expired = {"$lte": ["$until", {"$subtract": ["$$NOW", grace_ms]}]}
+        is_free = {"$or": [has_expired, {"$eq": ["$owner", self._owner]}]}
         # The random part separates apps of one name that use different databases.
         new_kafka_id = f"saferetry-{self._app}-{secrets.token_hex(8)}"
         # The time keeps the number growing if the document is deleted.
@@ -109,6 +127,7 @@ class Lease:
             "owner": {"$cond": [is_free, owner, "$owner"]},
             "until": {"$cond": [is_free, _expiry(), "$until"]},
         }
+        started = clock.monotonic()
         document = yield lambda: self._collection.find_one_and_update(
             {"_id": self._app},
             [{"$set": fields}],
@@ -116,6 +135,7 @@ class Lease:
             return_document=ReturnDocument.AFTER,
             **in_session(session),
         )
+        self._last_wait = clock.monotonic() - started
         if document["owner"] != owner:
             return None
         self._owner = owner
@@ -127,11 +147,26 @@ class Lease:
             batch = Batch(stored.get("topics", [stored["topic"]]), stored["receipt"], ids)
         # librdkafka's transactions take only printable ASCII as the name of a group.
         kafka_id = quote(document["kafka_id"], safe=string.punctuation + " ")
-        return Handover(kafka_id, batch, stored.get("doubted"), stored.get("cluster"))
+        releasing = None
+        if fields_of_span := stored.get("releasing"):
+            topic, partition, *numbers = fields_of_span
+            releasing = Span(Place(topic, partition), *numbers)
+        return Handover(
+            kafka_id,
+            batch,
+            doubted=stored.get("doubted"),
+            cluster_id=stored.get("cluster"),
+            given_up=stored.get("given_up"),
+            releasing=releasing,
+        )
 
     def renew(self) -> Steps[None]:
         """Extend the lease, or raise `LeaseLostError`."""
         yield from self._update({"until": _expiry()})
+
+    def extend(self) -> Steps[None]:
+        """Like `renew`, but leave `needs_renewal` to the thread that relies on it."""
+        yield from self._write({"until": _expiry()})
 
     def record(
         self, batch: Batch, doubted: Iterable[str] = (), *, follows_held: bool = False
@@ -148,6 +183,15 @@ class Lease:
         }
         yield from self._update({"batch": {"$literal": stored}, "until": _expiry()})
 
+    def give_up_batch(self) -> Steps[None]:
+        """Note that this term has found no receipt for the batch, or raise `LeaseLostError`."""
+        yield from self._update({"batch.given_up": self.term, "until": _expiry()})
+
+    def announce_release(self, since: Span) -> Steps[None]:
+        """Make a successor complete a release of held messages, or raise `LeaseLostError`."""
+        releasing = [*since.place, since.first, since.last, since.size]
+        yield from self._update({"batch.releasing": {"$literal": releasing}, "until": _expiry()})
+
     def forget_batch(self, doubted: Iterable[str] = ()) -> Steps[None]:
         """Note that no successor needs to look for the last receipt, or raise `LeaseLostError`."""
         yield from self.record(Batch([""], 0, []), doubted)
@@ -161,11 +205,14 @@ class Lease:
         yield from self._update({"until": "$$NOW"})
 
     def _update(self, fields: Document) -> Steps[None]:
+        yield from self._write(fields)
+        self._renewed_at = clock.monotonic()
+
+    def _write(self, fields: Document) -> Steps[None]:
         query = {"_id": self._app, "owner": self._owner}
         result = yield lambda: self._collection.update_one(query, [{"$set": fields}])
         if not result.matched_count:
             raise LeaseLostError
-        self._renewed_at = clock.monotonic()
 
 
 def _expiry() -> Document:

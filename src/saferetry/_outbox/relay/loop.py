@@ -20,6 +20,7 @@ from saferetry._base.steps import Steps
 from saferetry._driver.types import AnySession
 from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.errors import TokenUnavailableError
+from saferetry._outbox.relay.keeper import LeaseKeeper
 from saferetry._outbox.relay.lease import Handover, Lease, LeaseLostError
 from saferetry._outbox.relay.pending import PendingMessages, TopicSchedule
 from saferetry._outbox.relay.producer import (
@@ -136,9 +137,9 @@ class Relay:
         producer = TransactionalProducer(self._config, handover.kafka_id, on_wait)
         self._connection_errors = producer.connection_errors
         self.rejections = None  # MongoDB has granted the lease
-        with contextlib.closing(producer):
-            proof = Proof(self._lease, pending, producer.reader, self._run, self._standstills)
-            term = Term(self._store.app, self._lease, pending, producer, proof, self._run)
+        with contextlib.closing(producer), LeaseKeeper(self._lease, self._run) as keeper:
+            proof = Proof(self._lease, pending, producer.reader, keeper.run, self._standstills)
+            term = Term(self._store.app, self._lease, pending, producer, proof, keeper.run)
             term.recover(handover)
             try:
                 self._serve_rounds(term, reporter)
@@ -161,7 +162,7 @@ class Relay:
         keep_lease = partial(self._keep_lease, reporter)
         term.settle_held(keep_lease)
         has_more = False
-        names = self._run(term.pending.topics())
+        names = term.run_steps(term.pending.topics())
         for topics in self._schedule.due(name for name in names if name not in term.proof.doubted):
             has_more |= term.send(topics, keep_lease)
         self._connection_errors.clear()

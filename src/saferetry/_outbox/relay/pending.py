@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from bson import ObjectId
 from pymongo import DeleteMany, UpdateMany
@@ -25,11 +26,25 @@ _CREATION_GRACE = 5.0  # seconds in which a missing topic does not count as bloc
 _PAUSE_PER_HELD = 1e-5  # seconds; several times what MongoDB takes to skip a held message
 
 
+class Leftover(NamedTuple):
+    """How far earlier terms have got with a message that is still in the outbox.
+
+    Attributes:
+        term: The latest term that has taken charge of it, or 0.
+    """
+
+    is_held: bool
+    term: int
+
+
 class PendingMessages:
     """An app's messages in the outbox. Not thread-safe.
 
     A former relay may wake up and act on what it saw long ago. So no write here changes a message
     that a later term has taken charge of.
+
+    A write that times out keeps what it has changed, and usually goes on running in the server. So
+    each write skips the messages that an earlier try has dealt with, even one of another term.
 
     Args:
         store: The app's outbox.
@@ -59,11 +74,16 @@ class PendingMessages:
         messages: list[Document] = yield cursor.sort("ts").limit(-limit).batch_size(limit).to_list
         return messages
 
-    def take_charge(self, ids: list[ObjectId]) -> Steps[bool]:
-        """Shield messages from former relays, and return whether any is still in the outbox."""
-        query, update = {"_id": {"$in": ids}}, {"$max": {"term": self._lease.term}}
-        result = yield lambda: self._collection.update_many(query, update, **self._session)
-        return bool(result.matched_count)
+    def leftovers(self, ids: list[ObjectId]) -> Steps[dict[ObjectId, Leftover]]:
+        """Return those of these messages that are still in the outbox."""
+        cursor = self._collection.find({"_id": {"$in": ids}}, ["held", "term"], **self._session)
+        found = yield cursor.batch_size(len(ids) + 1).to_list
+        return {each["_id"]: Leftover("held" in each, each.get("term", 0)) for each in found}
+
+    def take_charge(self, ids: list[ObjectId], term: int) -> Steps[None]:
+        """Shield messages from the relays before a term."""
+        query, update = {"_id": {"$in": ids}}, {"$max": {"term": term}}
+        yield lambda: self._collection.update_many(query, update, **self._session)
 
     def delete(self, ids: list[ObjectId]) -> Steps[None]:
         """Remove messages that have arrived."""
@@ -76,7 +96,8 @@ class PendingMessages:
         for span, ids in spans.items():
             held = {"partition": span.place.partition, "first": span.first, "last": span.last}
             update = {"$set": {"held": held, "term": self._lease.term}, "$unset": {"error": ""}}
-            updates.append(UpdateMany(self._ours({"_id": {"$in": ids}}), update))
+            query = self._ours({"_id": {"$in": ids}, "held": {"$ne": held}})
+            updates.append(UpdateMany(query, update))
         yield lambda: self._collection.bulk_write(updates, ordered=False, **self._session)
 
     def held(self) -> Steps[list[Span]]:

@@ -104,32 +104,52 @@ class Proof:
         """Return how many of a topic's messages are held."""
         return sum(span.size for spans in self._held.get(topic, {}).values() for span in spans)
 
-    def inherit(self, doubted: Iterable[str] | None) -> None:
-        """Take over the held messages, or release them all if their history is unknown."""
+    def inherit(self, doubted: Iterable[str] | None, releasing: Span | None = None) -> None:
+        """Take over the held messages, or release them all if their history is unknown.
+
+        Args:
+            doubted: The topics in which a transaction was aborted, or None if that is unknown.
+            releasing: Where an earlier term's release has begun. If only a part of it were sent
+                again, a key could end with an old value.
+        """
+        held = sorted(self._run(self._pending.held()))
         if doubted is None:
-            self._run(self._pending.release_all())
+            if held:
+                self._run(self._pending.release_all())
             return
-        for span in sorted(self._run(self._pending.held())):
+        for span in held:
             self._spans_in(span.place, create=True).append(span)
         self.doubt(doubted)
+        if releasing is not None:
+            spans = self._spans_in(releasing.place)
+            if rest := [span for span in spans if span.last >= releasing.first]:
+                self._release(rest, "an earlier attempt to do so was interrupted")
 
     def doubt(self, topics: Iterable[str]) -> None:
         """Note that a transaction in these topics is aborted. The lease must record that next."""
         self.doubted |= self._held.keys() & topics
 
-    def finish(self, batch: Batch, layout: Layout) -> None:
-        """Delete a committed batch's messages as far as they are stable, and hold the others."""
+    def finish(self, batch: Batch, layout: Layout, *, is_inherited: bool = False) -> None:
+        """Delete a committed batch's messages as far as they are stable, and hold the others.
+
+        Args:
+            batch: Has the messages' IDs.
+            layout: Its spans, without the messages that are deleted or held already.
+            is_inherited: Whether an earlier term has sent the batch.
+        """
         queued = [span for span in layout if self._spans_in(span.place)]
         unproven = {*queued, *self._await_markers([span for span in layout if span not in queued])}
         ids = {span: [batch.ids[index] for index in layout[span]] for span in layout}
-        if unproven:
-            self._run(self._pending.hold({span: ids.pop(span) for span in unproven}))
-            for span in unproven:
-                self._add(span)
-        if ids:
-            if self._lease.needs_renewal:  # a successor of an earlier release claims no messages
+        if to_hold := {span: ids[span] for span in unproven if ids[span]}:
+            self._run(self._pending.hold(to_hold))
+        for span in unproven:
+            self._add(span)
+        if arrived := [each for span in layout if span not in unproven for each in ids[span]]:
+            # A successor's abort may have moved those offsets. Before that, it takes charge of the
+            # messages, unless an earlier term has held them or it is of release 0.5 or earlier.
+            if is_inherited or self._lease.needs_renewal:
                 self._run(self._lease.renew())
-            self._run(self._pending.delete([each for some in ids.values() for each in some]))
+            self._run(self._pending.delete(arrived))
 
     def sweep(self, keep_lease: Callable[[], None]) -> dict[Place, Document]:
         """Delete the held messages that have arrived, and return the lost ones to their queues.
@@ -268,6 +288,7 @@ class Proof:
     def _release(self, spans: Sequence[Span], reason: str) -> None:
         """Return a partition's last spans to the queue."""
         place, size = spans[0].place, sum(span.size for span in spans)
+        self._run(self._lease.announce_release(min(spans)))
         self._run(self._pending.release(min(spans)))
         _log.warning("the relay sends messages for %s again, since %s: %d", place, reason, size)
         self._keep(place, self._spans_in(place)[: -len(spans)])

@@ -2,7 +2,7 @@
 
 1. Take the lease, and with it the last recorded batch. No predecessor can record another.
 2. Fence the predecessors in Kafka. That batch is now committed or aborted for good.
-3. Take charge of its messages. If Kafka has its receipt, finish it. If not, doubt what is held.
+3. If Kafka has its receipt, finish it. If not, take charge of its messages, and doubt what is held.
    If it went to another Kafka cluster, nothing here can prove a delivery, so send everything again.
 4. Repeat: read a batch, record it in the lease, commit it with its receipt, and finish it.
    A batch has the oldest messages of one or more topics. `proof` finishes it, by deleting or
@@ -16,17 +16,20 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import bson
+from bson import ObjectId
+from confluent_kafka import KafkaException
 
 from saferetry import events
 from saferetry._driver.types import Document
 from saferetry._outbox.relay.lease import Batch, Handover, Lease
-from saferetry._outbox.relay.pending import PendingMessages, TopicState
+from saferetry._outbox.relay.pending import Leftover, PendingMessages, TopicState
 from saferetry._outbox.relay.producer import (
     BatchRefusedError,
+    Commit,
     ProducerSpentError,
     TransactionalProducer,
 )
@@ -63,26 +66,26 @@ class Term:
         """Fence all predecessors, and finish the last one's batch if it was committed."""
         self.producer.fence_predecessors()
         self.lease.cluster_id = self.producer.identify_cluster()
-        batch = handover.batch
-        is_unfinished = bool(
-            batch and batch.ids and self.run_steps(self.pending.take_charge(batch.ids))
-        )
-        if handover.cluster_id not in (None, self.lease.cluster_id):
+        has_moved = handover.cluster_id not in (None, self.lease.cluster_id)
+        batch = handover.batch if handover.batch and handover.batch.ids else None
+        left = self.run_steps(self.pending.leftovers(batch.ids)) if batch else {}
+        commit = None
+        if batch and left and not has_moved:
+            commit = self.producer.find_commit(batch.topics, batch.receipt)
+        if left and not commit:
+            self._take_charge(left, handover.given_up)
+        if has_moved:
             _log.warning("%s: the relay has moved to another Kafka cluster", self.app)
             self.run_steps(self.lease.forget_history())
             self.proof.inherit(None)
             return
-        self.proof.inherit(handover.doubted)
-        if batch is None or not batch.ids:
+        self.proof.inherit(handover.doubted, handover.releasing)
+        if batch is None:
             return
-        # A finished batch needs no receipt, and its topic may no longer be accessible.
-        commit = self.producer.find_commit(batch.topics, batch.receipt) if is_unfinished else None
-        if not commit:
+        if commit:
+            self._finish_inherited(batch, commit, left)
+        elif left or self._may_have_undone_held(batch):
             self.proof.doubt(batch.topics)
-        elif commit.layout is None:
-            self.run_steps(self.pending.delete(batch.ids))
-        else:
-            self.proof.finish(batch, commit.layout)
         self._forget_batch()
 
     def settle_held(self, keep_lease: Callable[[], None]) -> None:
@@ -129,6 +132,43 @@ class Term:
         if parts:
             self._commit(parts)
         return has_more
+
+    def _take_charge(self, left: Mapping[ObjectId, Leftover], given_up: int | None) -> None:
+        """Shield the messages of a batch without a receipt from relays that believe in its commit.
+
+        All of those precede the first term that has found no receipt. Later terms write that
+        term's number too, so that they continue its work.
+        """
+        if given_up is None:
+            self.run_steps(self.lease.give_up_batch())
+            given_up = self.lease.term
+        if ids := [each for each, leftover in left.items() if leftover.term < given_up]:
+            self.run_steps(self.pending.take_charge(ids, given_up))
+
+    def _finish_inherited(
+        self, batch: Batch, commit: Commit, left: Mapping[ObjectId, Leftover]
+    ) -> None:
+        """Do what is left of a committed batch. A predecessor's write may still be doing so too."""
+        if commit.layout is None:
+            self.run_steps(self.pending.delete(list(left)))
+            return
+        unheld = {each for each, leftover in left.items() if not leftover.is_held}
+        layout = {
+            span: [index for index in indexes if batch.ids[index] in unheld]
+            for span, indexes in commit.layout.items()
+        }
+        self.proof.finish(batch, layout, is_inherited=True)
+
+    def _may_have_undone_held(self, batch: Batch) -> bool:
+        """Return whether a batch of which nothing is left may have aborted beside held messages."""
+        if self.proof.topics.isdisjoint(batch.topics):
+            return False
+        try:
+            return not self.producer.find_commit(batch.topics, batch.receipt)
+        except (
+            KafkaException
+        ):  # a topic may no longer be accessible, which must not stop the others
+            return True
 
     def _read(self, topic: TopicState) -> list[Document]:
         """Return a topic's next messages, or none if Kafka is known not to take them."""
