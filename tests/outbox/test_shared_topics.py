@@ -1,11 +1,14 @@
 """Another transactional producer in the relay's topics costs it little, and is named in the log."""
 
 import itertools
+from types import SimpleNamespace
 
 import pytest
 
 import saferetry
 from saferetry import App
+from saferetry._base import clock
+from saferetry._outbox.relay.proof import Proof
 from tests.outbox.publisher import TIMEOUT, Publisher, open_transaction
 from tests.support.commands import CommandLog
 
@@ -54,3 +57,28 @@ def test_the_held_messages_of_all_partitions_share_a_bounded_delete(
     assert log.sends("delete") == deletes
     for topic in topics:
         assert sorted(publisher.received(topic)) == sorted(KEYS)
+
+
+def test_an_open_transaction_is_named_and_nothing_is_resent_while_messages_keep_coming(
+    shop, monkeypatch, caplog
+):
+    def finish_ten_minutes_later(*args, **options):
+        minutes.append(10)
+        finish(*args, **options)
+
+    minutes, finish = [], Proof.finish
+    proofs_clock = SimpleNamespace(monotonic=lambda: 60 * sum(minutes), sleep=clock.sleep)
+    monkeypatch.setattr("saferetry._outbox.relay.proof.clock", proofs_clock)
+    monkeypatch.setattr("saferetry._outbox.relay.proof._SWEEP_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._outbox.relay.proof._UNANSWERED_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._outbox.relay.reader._TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(Proof, "finish", finish_ten_minutes_later)
+    publisher = Publisher(shop)
+    with publisher.relay():
+        with open_transaction(shop.kafka, shop.name):
+            for count, value in enumerate("abcd", 1):
+                publisher.publish(value)
+                publisher.wait_until_held(count)
+            assert f"{shop.name}/0, which has an open transaction" in caplog.text
+        publisher.wait_until_sent()
+    assert publisher.received() == list("abcd")

@@ -48,17 +48,24 @@ _log = logging.getLogger("saferetry")
 
 @dataclass(slots=True)
 class Standstill:
-    """A partition in which neither Kafka nor the relay has moved on. It outlasts a term.
+    """A partition whose last stable offset does not move. It outlasts a term.
 
     Attributes:
-        state: The last stable offset, if Kafka has told it, and that of the last held message.
-        since: When that was first seen, by `clock.monotonic`.
-        forced_after: The seconds from then until the latest forced marker.
-        checked_after: The seconds from then until the latest check that the log still exists.
+        stable: That offset, if Kafka has told it.
+        last: The offset of the last held message.
+        since: When that stable offset was first seen, by `clock.monotonic`.
+        idle_since: When that held message was first seen with it. Its commit has written a marker
+            and found the log, so the relay's remedies wait from then on.
+        warned_after: The seconds from `since` until the latest warning.
+        forced_after: The seconds from `idle_since` until the latest forced marker.
+        checked_after: The seconds from `idle_since` until the latest check that the log exists.
     """
 
-    state: tuple[int | None, int]
+    stable: int | None
+    last: int
     since: float
+    idle_since: float
+    warned_after: float = 0.0
     forced_after: float = 0.0
     checked_after: float = 0.0
 
@@ -241,11 +248,8 @@ class Proof:
             now: When Kafka was asked. A wait for MongoDB since then says nothing about Kafka.
         """
         place = spans[0].place
-        state = (None if stable is None else min(stable, spans[-1].last + 1), spans[-1].last)
-        standstill = self._standstills.get(place)
-        if standstill is None or standstill.state != state:
-            standstill = self._standstills[place] = Standstill(state, now)
-        seconds = now - standstill.since
+        standstill = self._note_standstill(spans[-1], stable, now)
+        seconds = now - standstill.idle_since
         is_doubted = place.topic in self.doubted
 
         if seconds >= max(_ROUTINE_PATIENCE, 2 * standstill.checked_after):
@@ -253,6 +257,8 @@ class Proof:
             if self._reader.is_beyond_log(spans[-1]):
                 self._release(spans, "its log is gone")
                 return False
+        if now - standstill.since >= max(_ROUTINE_PATIENCE, 2 * standstill.warned_after):
+            standstill.warned_after = now - standstill.since
             cause = "has no leader that answers" if stable is None else "has an open transaction"
             _log.warning("the outbox holds messages for %s, which %s", place, cause)
         if stable is None:
@@ -267,6 +273,18 @@ class Proof:
             return False
         standstill.forced_after = seconds
         return True
+
+    def _note_standstill(self, last_span: Span, stable: int | None, now: float) -> Standstill:
+        place, last = last_span.place, last_span.last
+        stable = None if stable is None else min(stable, last + 1)
+        known = self._standstills.get(place)
+        if known is None or known.stable != stable:
+            self._standstills[place] = Standstill(stable, last, now, now)
+        elif known.last != last:
+            self._standstills[place] = Standstill(
+                stable, last, known.since, now, known.warned_after
+            )
+        return self._standstills[place]
 
     def _add(self, span: Span) -> None:
         spans = self._spans_in(span.place, create=True)
