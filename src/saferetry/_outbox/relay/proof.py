@@ -1,18 +1,25 @@
-"""Keeps each committed message in the outbox until a `read_committed` reader could see it.
+"""Keeps each committed message in the outbox until a `read_committed` consumer can see it.
 
-Kafka acknowledges a commit before it writes the marker to each partition, and 4.3 and 4.4 skip a
-partition that has no leader (KAFKA-20734). The producer's next marker there then decides, and an
-abort discards the acknowledged messages too. Hence three rules:
+Kafka acknowledges a commit before it writes the *marker* that ends the transaction in each
+partition. Kafka 4.3 and 4.4 skip the marker of a partition that has no leader (KAFKA-20734). The
+producer's next marker there then decides, so an abort discards the acknowledged messages too.
 
-1. While the relay has aborted nothing in a topic, a last stable offset beyond a message proves its
-   commit. The relay deletes such messages, *holds* the others, and goes on.
-2. After an abort, the topic's held messages are *doubted*. The topic waits until a fetch has shown
-   which of them are lost, and those return to their place in the queue. A fetch is not the first
-   choice, because it takes a message that compaction or retention has removed for a lost one.
-3. If a last stable offset stays at a held message, the relay aborts a transaction there on purpose,
-   which writes the missing marker. Rule 2 then applies.
+The relay therefore wants proof before it deletes a message. That is the partition's last stable
+offset, below which all transactions have ended. For example, the relay commits a message at offset
+40. If the last stable offset is then 42, it deletes the message. If it is 37, because another
+producer's transaction is open there, the relay *holds* the message: it notes the offset in the
+outbox, goes on with later messages, and looks again in each round.
 
-A partition's messages are deleted from the first onwards, and returned from the last backwards. So
+An abort moves the last stable offset too, so that offset proves a commit only while the relay has
+aborted nothing in the topic. After an abort, the topic's held messages are *doubted*. The topic
+waits until a fetch has shown which of them are lost, and those are *released*: they return to their
+place in the queue. A fetch is not the first choice, because it takes a message that compaction or
+retention has removed for a lost one.
+
+If the last stable offset stays at 40, the marker is missing. The relay then aborts a transaction
+there on purpose, which writes one, and treats the held messages as after any other abort.
+
+A partition's messages are deleted from the first onwards, and released from the last backwards. So
 whatever is sent again is the end of what was sent before, and each key ends with its latest value.
 """
 

@@ -1,15 +1,28 @@
-"""What a relay does while it holds the lease. Exactly-once delivery depends on this order.
+"""What a relay does during one *term*, which lasts from taking the lease until the first error.
 
-1. Take the lease, and with it the last recorded batch. No predecessor can record another.
-2. Fence the predecessors in Kafka. That batch is now committed or aborted for good.
-3. If Kafka has its receipt, finish it. If not, take charge of its messages, and doubt what is held.
-   If it went to another Kafka cluster, nothing here can prove a delivery, so send everything again.
-4. Repeat: read a batch, record it in the lease, commit it with its receipt, and finish it.
-   A batch has the oldest messages of one or more topics. `proof` finishes it, by deleting or
-   holding its messages.
+The relay commits messages in Kafka, and then deletes them from MongoDB. No transaction spans both,
+so it can die in between, and leave messages that may or may not have arrived. Sending them again
+could repeat them, and deleting them could lose them.
 
-Any error ends the term, so there is only one way to recover: the next term's first three steps.
-So does a commit that may have been sent twice, whose late copy the next term's step 2 fences.
+The relay therefore writes each batch's IDs and a random number, the *receipt*, into the lease
+first. It then commits the receipt in the same Kafka transaction as the messages. For example, a
+relay records the messages a and b with the receipt 7, and dies. If its successor finds 7 in Kafka,
+both have been committed, and it does not send them. If it finds the 3 of an earlier batch, it does.
+
+That conclusion is only right if a term keeps this order:
+
+1. Take the lease, and with it the last recorded batch. No former relay can record another.
+2. Fence the former relays in Kafka. That batch is now committed or aborted for good.
+3. Look for its receipt. If Kafka has it, finish the batch as in step 4. If not, write a term's
+   number into its messages, so that a former relay that wakes up can no longer delete them, and
+   tell `proof` about the abort. If the batch went to another Kafka cluster, nothing here can prove
+   a delivery, so send everything again.
+4. Repeat: read the oldest messages of some topics, record them in the lease, commit them with
+   their receipt, and let `proof` delete those that consumers can see.
+
+Any error ends the term, so there is only one way to recover: the next term's first three steps. On
+a slow MongoDB those can time out too, so step 3 reads what is left to do, and writes only that.
+A commit that may have been sent twice also ends the term, so that step 2 fences its late copy.
 """
 
 from __future__ import annotations
