@@ -143,8 +143,9 @@ def skip(
 
     Without --through, only show the next messages.
 
-    Consumers can keep running, and the command can be interrupted and repeated. But if the handler
-    has no `dead_letters`, stop them first, and pass `--dead-letter-topic` here and to the redrive.
+    The command can be interrupted and repeated. Consumers can keep running, but stop them first
+    if the handler has `transaction=False`, or a message may be both processed and skipped. Stop
+    them too if it has no `dead_letters`, and pass `--dead-letter-topic` here and to the redrive.
     """
     with extra("kafka"):
         from saferetry._consumer.admin.seek import positions  # noqa: PLC0415 - optional dependency
