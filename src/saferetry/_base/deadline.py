@@ -1,4 +1,13 @@
-"""The deadline of the current call, which caps every wait of saferetry and of the driver."""
+"""The deadline of the current call, which caps every wait of saferetry and of the driver.
+
+A retry budget only decides whether another attempt begins. That attempt can still wait for a
+server, a connection and a reply, each with a timeout of its own. A consumer that must poll again in
+time needs a limit on the sum, and that limit is the deadline.
+
+The deadline is kept in a context variable, and each wait asks for it just before it begins. With
+two seconds left, a socket timeout of ten seconds becomes two, and so does a backoff of five. Once
+the deadline has passed, no further command is sent.
+"""
 
 from __future__ import annotations
 

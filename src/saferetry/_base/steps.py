@@ -1,8 +1,18 @@
 """Blocking logic written once for the sync and the async client.
 
-A generator yields each step that may block: a function without arguments, or `Sleep(seconds)`.
-`run` calls the steps and `run_async` awaits them. Both send the result back into the generator, or
-throw the exception into it. Read `yield f` as `await f()`, and `yield from g()` as `await g()`.
+A retry loop is the same for both clients, except that one calls the driver and the other awaits it.
+Two copies of each loop would drift apart. The logic is therefore a generator, which does not block
+itself but yields each *step* that may: a function without arguments, or `Sleep(seconds)`.
+
+    def find_twice(collection) -> Steps[Document | None]:
+        if (found := (yield collection.find_one)) is None:
+            yield Sleep(0.1)
+            found = yield collection.find_one
+        return found
+
+`run(find_twice(collection))` calls the steps, and `await run_async(find_twice(collection))` awaits
+them. Both send each result back into the generator, or throw the exception into it. Read `yield f`
+as `await f()`, and `yield from g()` as `await g()`.
 """
 
 from __future__ import annotations

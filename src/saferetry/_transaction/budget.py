@@ -1,5 +1,11 @@
 """The time for which an idempotent call is retried.
 
+A fixed period would be wrong in both directions. It would fail a long handler that is making
+progress, or a call that waits in a queue which moves. A period long enough for those would keep
+every call waiting for minutes on a server that is down. The budget therefore limits the time
+*without progress*. With 30 seconds, a call whose statement gets through at second 25 may go on
+until second 55, whereas one that gets nowhere ends at second 30.
+
 A budget has a start and an end, at first `seconds` apart. These events move them:
 
 | Event                              | Method                  | Start        | End               |

@@ -1,13 +1,19 @@
 """The queues in which this process's calls wait for documents that they all write.
 
-A queue begins with a write conflict. The server still decides who may write: a turn only keeps
-calls from sending what is bound to fail. That is a guess, so a queue must keep proving itself. From
-time to time its first waiter tries beside the holder. If that write gets through, the queue is open
-until the next conflict: no call joins it, and each waiter starts once the previous one has written.
+The server does not make a transaction wait for a locked document, but aborts it. If 400 calls all
+increment one total, one commits and 399 start again, and so on, which takes thousands of
+transactions. After the first conflict, the calls therefore line up. One has the *turn* and writes,
+while the others sleep until it has finished. The 400 calls then need about 400 transactions.
 
-A call asks for all its documents at once and holds nothing while it waits. One rank orders all
-requests, so some call is always next and there is no deadlock. If one document keeps it waiting, it
-lets younger calls use the others.
+The server still decides who may write, and a turn only keeps calls from sending what is bound to
+fail. That is a guess, because two filters that look alike may select different documents, and
+because a conflict may not recur. From time to time, the first waiter therefore tries its write
+while another call has the turn. If the write gets through, the queue is *open* until the next
+conflict: no call joins it, and each waiter starts once the previous one has written.
+
+The queues cannot deadlock. A call asks for all its documents at once, and holds no lock while it
+waits. All queues have the same order, so some call is always next. If one document keeps a call
+waiting, it lets younger calls use its other documents meanwhile.
 
 Only the first waiter of a queue watches the time. The others sleep until they are first.
 """

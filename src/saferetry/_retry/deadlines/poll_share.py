@@ -1,4 +1,13 @@
-"""Divides a poll interval into shares, by the poll settings or as a `PollBudget` observes it."""
+"""Divides a poll interval into shares, by the poll settings or as a `PollBudget` observes it.
+
+Kafka expels a consumer that does not poll again within its poll interval, so all messages of a poll
+must be done by then, with their retries. If each call could retry for the whole interval, the first
+few would use it up. Each message therefore gets a *share*, and a call's deadline is the sum of its
+messages' shares.
+
+For example, an interval of 300 seconds leaves 270 after a margin for the commit. With polls of 500
+messages, a call for one message gets 0.54 seconds, and a call for the whole poll gets all 270.
+"""
 
 from __future__ import annotations
 

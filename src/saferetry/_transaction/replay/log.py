@@ -1,4 +1,18 @@
-"""The log of a transaction's statements, from which it is replayed after a server-side abort."""
+"""The log of a transaction's statements, from which it is replayed after a server-side abort.
+
+The server aborts a transaction at every error, be it a write conflict or a duplicate key that the
+handler catches. Running the handler again would repeat its slow lookups, and would never get past
+the duplicate key. Instead, the statements so far are sent again in a new transaction. That is a
+*replay*, and the handler does not notice it.
+
+A replay is right only if the handler would have done the same, so each reply must equal the one
+that the handler has seen. Suppose that it has read a balance of 100, and that its update then meets
+a conflict. If the replayed read returns 100, the update is sent again and the handler goes on. If
+it returns 70, the attempt ends, and the handler runs again from its start.
+
+The log keeps a private copy of each command and a hash of each reply. `observation` says which
+parts of a reply count, and `statement` merges similar writes so that a replay needs few commands.
+"""
 
 from __future__ import annotations
 
