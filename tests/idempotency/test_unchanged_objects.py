@@ -88,6 +88,7 @@ def cyclic():
 CONSTANTS = {
     "sentinel": object,
     "plain": lambda: Plain(name="refund", rates={"eur": [1.5]}, since=dt.datetime.now(dt.UTC)),
+    "annotation": lambda: Plain(accepts=int | None),
     "cyclic": cyclic,
     "unpicklable": lambda: Plain(sign=lambda cents: -cents),
     "built-in parts": lambda: Plain(

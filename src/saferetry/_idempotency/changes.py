@@ -10,6 +10,7 @@ state cannot be read counts as changed.
 
 from __future__ import annotations
 
+import copyreg
 import threading
 from collections import defaultdict
 from collections.abc import Container, Iterator, Mapping
@@ -144,7 +145,8 @@ def _content_of(owner: Any) -> list[object]:
     if base in CONTAINERS:
         return items_of(owner)
     # Only the protocol for copying shows the state of a `bytearray` or a Protobuf message.
-    return list(_flatten(base.__reduce_ex__(owner, 4)))
+    reduce = copyreg.dispatch_table.get(kind)
+    return list(_flatten(reduce(owner) if reduce else base.__reduce_ex__(owner, 4)))
 
 
 def _flatten(value: Any) -> Iterator[object]:
