@@ -169,7 +169,8 @@ groups:
           summary: "{{ $labels.app }} has {{ $value }} parked after-commit calls"
           runbook: docs/runbook.md#saferetrycallsparked
 
-      # On average more than one call is waiting, or one process waits for half of the time.
+      # On average more than one call is waiting, or half a call of one handler in one process.
+      # A loop makes one call at a time, so it could never reach the first threshold.
       - alert: SaferetryContention
         expr: |
           sum by (app, collection) (rate(saferetry_contention_seconds_sum[5m])) > 1

@@ -150,16 +150,16 @@ async def test_slow_tries_stay_further_apart(service, driven_clock, locked_for, 
     assert len(waits) <= 4 * sum(waits)
 
 
-@pytest.mark.parametrize("seconds_for_a_try", [0, 0.2])
-async def test_wait_for_a_document_does_not_end_a_batch(
-    service, driven_clock, locked_for, monkeypatch, seconds_for_a_try
+@pytest.mark.parametrize(("seconds_for_a_try", "commits"), [(0, 1), (0.2, 2)])
+async def test_wait_for_a_document_does_not_end_a_batch_but_slow_tries_do(
+    service, driven_clock, locked_for, monkeypatch, seconds_for_a_try, commits
 ):
     slow_down_tries(monkeypatch, driven_clock, seconds_for_a_try)
     deliver = consumer_for(service, "max_batch_size", lambda: increment(service))
     with locked_for(0.5):
         await deliver(10)
     assert service.stored("n", "totals") == [0, 10]
-    assert service.log.sends("commitTransaction") == 1
+    assert service.log.sends("commitTransaction") == commits
 
 
 async def test_work_before_and_after_a_wait_still_ends_a_batch(service, driven_clock, locked_for):

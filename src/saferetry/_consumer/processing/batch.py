@@ -219,9 +219,10 @@ def _working_time() -> float:
     """Return a monotonic time that stands still while the batch waits for others' documents.
 
     A batch holds no locks then. If that time counted, each batch that had waited would end after
-    one message, and more workers would only make more transactions.
+    one message, and more workers would only make more transactions. Its tries in vain do count: a
+    batch that keeps losing its locks must stop growing, or each replay would be likelier to fail.
     """
     transaction = current_transaction.get()
     if not isinstance(transaction, Transaction):
         return clock.monotonic()
-    return clock.monotonic() - transaction.budget.contention.seconds_lost
+    return clock.monotonic() - transaction.budget.contention.seconds_waited
