@@ -59,25 +59,34 @@ nav:
       - contributing/relay.md
       - contributing/how-it-is-tested.md
       - contributing/benchmarks.md
-hooks: [docs/command_help.py]
+hooks: [docs/command_help.py, docs/offline_search.py]
+extra:
+  homepage: index.html
+  # Written by offline_search.py. Under any other name, the plugin "offline" adds one from a CDN.
+  polyfills: [assets/javascripts/instead-of-iframe-worker.js]
 plugins:
   - search
+  - offline  # links name files instead of folders, so the site can be opened from disk
   - mkdocstrings:
       handlers:
         python:
           paths: [src]
           options:
             docstring_section_style: list
-            extensions: [docs/examples_as_code.py]
+            docstring_options: {returns_multiple_items: false}
+            extensions: [docs/examples_as_code.py, docs/public_signatures.py]
             filters: ["!^_"]
             members_order: source
-            heading_level: 2
+            heading_level: 3
             show_root_heading: true
-            show_root_full_path: false
+            show_root_full_path: true
             show_source: false
             show_bases: false
             separate_signature: true
-            show_signature_annotations: false
+            show_signature_annotations: true
+            merge_init_into_class: true
+            show_overloads: false
+            line_length: 88
 markdown_extensions:
   - admonition
   - pymdownx.highlight
