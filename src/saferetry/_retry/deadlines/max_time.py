@@ -1,6 +1,17 @@
-"""The injected `maxTimeMS`, which makes the server stop work that the client no longer awaits.
+"""Gives commands a `maxTimeMS`, so that the server stops work that the client no longer awaits.
 
-A socket timeout ends only the waiting. Without a limit, each retry leaves a copy running.
+A socket timeout ends only the client's wait. On a stuck server, each retry would leave another copy
+of a write running, and any of them could later undo a newer write. Most commands therefore get a
+limit just below the socket timeout. If the server stops a write, the resend gets more time and
+finishes it.
+
+Through mongos, a resend cannot finish every bulk write, so stopping one early could leave it partly
+applied for good. Such a write gets the time until its call gives up. The client still stops reading
+at the socket timeout, and then waits for the write to end; see `resend/earlier_copies.py`.
+
+For example, with a socket timeout of 10 seconds, a call gives up after 30. `update_one` is sent
+with a limit of 9.5 seconds, and a bulk upsert through mongos with one of 28.5. A deadline shortens
+both.
 """
 
 from __future__ import annotations

@@ -1,4 +1,17 @@
-"""Tells from their filters which operations of a bulk write concern different documents."""
+"""Tells from their filters which operations of a bulk write concern different documents.
+
+The order of two operations matters only if they change the same document, and the client has only
+their text to judge that by. An operation's *key* consists of the values that its filter demands and
+its update leaves alone. Operations with equal keys form a *chain*, whose order a resend must keep.
+
+For example, an update with the filter `{"sku": "a", "state": "new", "stock": {"$gt": 0}}` sets
+`state` to "sold". Its key is `{"sku": "a"}`, and the rest of its filter counts as conditions. An
+update with the key `{"sku": "b"}` is in another chain.
+
+Different values are not proof, because a field may be an array that holds both. Where one replica
+set runs the whole write, a long chain does no harm, so only `_id` separates operations. Across
+shards it could make the call raise, so other fields count too, unless an `_id` contradicts them.
+"""
 
 from __future__ import annotations
 

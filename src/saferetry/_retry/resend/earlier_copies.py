@@ -1,9 +1,16 @@
 """Keeps the resend of a bulk write from running beside an earlier send of it.
 
 A mongod runs the commands of a session one at a time, but a mongos does not. It goes on with a
-write that the client has abandoned, and even retries it on a shard's new primary. Whichever copy
-came second would evaluate the no-ops of the first again, whatever a probe had found, and perhaps
-after the application's next write.
+write that the client has abandoned, and even retries it on a shard's new primary. The server does
+not remember an operation that changed nothing, so whichever copy comes second evaluates it again.
+
+For example, a price is 5, and a write sets it to 5 and then to 7. The first send is held up, and
+the resend leaves the price at 7. The first send then wakes up, sets the price to 5, and skips the
+second operation because the server remembers that one.
+
+Before each resend, the client therefore asks the mongos that got the last send whether it is still
+running it. If it is, the retry loop backs off and asks again, until the copy has finished or its
+`maxTimeMS` has stopped it.
 """
 
 from __future__ import annotations

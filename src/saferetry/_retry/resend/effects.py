@@ -1,4 +1,13 @@
-"""What a statement reads and writes in its document, as far as its text tells."""
+"""Describes what a statement reads and writes in its document, as far as its text tells.
+
+`gaps.py` may leave a statement out, or resend it after its successors, only if that cannot change
+the result. To decide that, it needs each statement as a list of changes and conditions.
+
+For example, take the filter `{"_id": 1, "stock": {"$gt": 0}}` with the update
+`{"$inc": {"stock": -1}, "$set": {"sold": True}}`. It reads `stock`, changes `stock` depending on
+its old value, and overwrites `sold`. A statement that is harder to analyse, such as a pipeline,
+counts as reading and changing the whole document.
+"""
 
 from __future__ import annotations
 

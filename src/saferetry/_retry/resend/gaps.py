@@ -1,13 +1,18 @@
 """Decides what the resend of an ordered bulk write does with each gap in the server's history.
 
-A *gap* is a statement that is missing from the history although a later one on its document is
-there. The server would evaluate it again, and so after its successors.
+The history lists the statements that have had an effect. A *gap* is a statement that is missing
+from it although a later one on the same document is there. A plain resend would evaluate the gap
+again, and so after its successors.
 
 If one replica set has run the whole command, a gap has changed nothing, because a rollback removes
-only the end of the oplog. But mongos sends a command in pieces and goes on after a write concern
-error, so a gap may as well have been rolled back, and nothing tells which. Such a gap gets only a
-treatment that is right in both cases: what later statements have overwritten is left out, and the
-rest is resent if it commutes with them.
+only the end of the oplog. The resend leaves it out. But mongos sends a command in pieces and goes
+on after a write concern error, so a gap may as well have been rolled back, and nothing tells which.
+Such a gap gets only a treatment that is right in both cases: what later statements have overwritten
+is left out, and the rest is resent if its order does not matter. Otherwise the call raises.
+
+For example, the gap sets `a` and `b` to 1, and its successor has set `a` to 2. The resend sets only
+`b` to 1, which repairs a rollback and is harmless without one. Had the successor incremented `a`,
+no statement would be right in both cases.
 
 Everything here is a pure function of the statements and the history. `tests/retry/model` checks it.
 """

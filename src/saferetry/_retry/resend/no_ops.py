@@ -1,9 +1,15 @@
 """Makes the resend of an ordered bulk write safe although some operations changed nothing.
 
-The server deduplicates only statements that had an effect. The others would run again and see the
-changes of their successors. A probe under the same `txnNumber` tells them apart: it cannot write,
-and the server answers the executed statement ids from the session's history. `gaps` decides what
-becomes of the others.
+The server keeps a history of the statements that have had an effect, and a resend skips those. It
+evaluates all others again, and these then see the changes of their successors.
+
+For example, a price is 5, and a write sets it to 5 and then to 7. Only the second statement enters
+the history. A plain resend runs the first one again and skips the second, so the price ends at 5.
+
+If two statements may concern one document, the client therefore reads the history before it
+resends. It sends a *probe*: a command with the write's `txnNumber` and statement ids, whose
+statements cannot change anything. The reply tells which ids the server has skipped. `gaps.py` then
+decides what to send in place of the missing statements. In the example, the first one is disarmed.
 """
 
 from __future__ import annotations

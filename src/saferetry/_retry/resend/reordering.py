@@ -1,11 +1,14 @@
 """Notices that an operation of an ordered bulk write has taken effect after a later one.
 
 When a shard fails over, mongos sends it a command again without asking the client. The shard skips
-the operations in its history, but evaluates again those that changed nothing. "Set to 5, set to 7"
-then ends at 5, and the write is acknowledged. No client can prevent that, so the call raises.
+the operations in its history, but evaluates again those that changed nothing. If a price is 5, "set
+it to 5, then to 7" ends at 5, and the write is acknowledged. No client can prevent that, so the
+call raises.
 
-There are two kinds of evidence. A reply lists the operations that the server has skipped. If the
-reply is lost, only the documents can tell.
+There are two kinds of evidence. A reply lists the operations that the server has skipped. In the
+example it lists only the second, although a probe finds both in the history, so the first must have
+had its effect afterwards. If the reply is lost, only the documents can tell: the client counts
+those that have the earlier price and not the later one.
 """
 
 from __future__ import annotations

@@ -1,7 +1,13 @@
 """Asks mongos whether a filter leads to one shard, and so to one shard's history of writes.
 
-Since 7.1, mongos accepts an upsert without the shard key in its filter, and runs it in two phases.
-It does not remember having inserted, so a resend inserts again or updates the new document.
+Since 7.1, mongos accepts an upsert without the shard key in its filter, and runs it in two phases:
+it searches all shards, and then writes. It does not remember having inserted, so a resend inserts
+again or updates the new document.
+
+For example, a collection is sharded by `tenant`, and an upsert increments a counter by the filter
+`{"name": "visits"}`. The first send creates the counter at 1, and a resend would raise it to 2.
+The client therefore has mongos explain each shape of filter, and resends only if each plan goes
+straight to one shard.
 """
 
 from __future__ import annotations
