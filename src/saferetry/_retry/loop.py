@@ -264,6 +264,11 @@ class RetryLoop(CommandObserver):
         """The seconds within which another attempt may start."""
         return min(self._deadline, expiry()) - clock.monotonic()
 
+    @property
+    def _whole_budget(self) -> float:
+        """The seconds for which a command that times out is retried."""
+        return max(self._retry_seconds, MIN_SOCKET_TIMEOUTS * self._limit.socket_timeout)
+
     @cached_property
     def _retry_log(self) -> RetryLog:
         log = current_retry_log.get() or RetryLog()
@@ -293,7 +298,10 @@ class RetryLoop(CommandObserver):
 
     def _allow_for_timeouts(self) -> None:
         """Extend the budget of a command that has timed out, since that alone may use it up."""
-        extended = self._first_sent + MIN_SOCKET_TIMEOUTS * self._limit.socket_timeout
+        extended = self._first_sent + self._whole_budget
+        if any(self._attempt.routers.values()):
+            # A busy mongos starts a limit late, so a copy that it reports gets time to end.
+            extended += self._limit.socket_timeout
         self._deadline = max(self._deadline, extended)
 
     def _least_time_for(self, command: Command, connection: Connection) -> float:
@@ -302,8 +310,7 @@ class RetryLoop(CommandObserver):
         is_checked = self._attempt.executions > 1
         if bulk is None or not needs_whole_budget(command, bulk, connection, is_checked=is_checked):
             return 0.0
-        budget = max(self._retry_seconds, MIN_SOCKET_TIMEOUTS * self._limit.socket_timeout)
-        return budget - (self._last_sent - self._first_sent)
+        return self._whole_budget - (self._last_sent - self._first_sent)
 
     def _inject_max_time(self, command: Command, *, is_resend: bool, at_least: float = 0.0) -> None:
         self._limit.begin(command)
