@@ -288,6 +288,7 @@ suites:
 bench: $(VENV)/.dev
 	$(BIN)/python -m benchmarks.client
 	$(BIN)/python -m benchmarks.client --nodes 3
+	$(BIN)/python -m benchmarks.mongos
 	$(BIN)/python -m benchmarks.after_failure
 	$(BIN)/python -m benchmarks.bytecodes
 	$(BIN)/python -m benchmarks.imports
