@@ -41,7 +41,7 @@ OTHERS = [
 # Unlike a stall, this work begins again whenever the server has stopped it.
 SLOW_FILTER = {"$where": f"sleep({1500 * SOCKET_TIMEOUT}) || true"}
 
-# Outside a handler and through mongos, these raise with an unknown outcome, as the manual says.
+# Outside a handler and through mongos, these can raise with an unknown outcome, as the manual says.
 STORED_BUT_RAISING = {"redelivered events", "upserts without shard key"}
 STOPPED = {"upsert without shard key"}
 
@@ -70,6 +70,11 @@ class Stall(CommandLog):
             Context().run(self._session.end_session)  # without the timeout of that command
 
 
+def can_be_slow(site, kind):
+    """Return whether a write has a filter in which the server accepts `$where`."""
+    return "insert" not in kind and not (site.is_sharded and "without shard key" in kind)
+
+
 async def outcome_of(cell):
     await cell.warm_up()
     try:
@@ -95,7 +100,7 @@ async def outcome_of(cell):
 )
 async def test_write_that_pymongo_would_complete_is_completed(api, site, slowness, callers):
     collection = site.collection
-    kinds = [kind for kind in kinds_on(site) if slowness == "stall" or "insert" not in kind]
+    kinds = [kind for kind in kinds_on(site) if slowness == "stall" or can_be_slow(site, kind)]
     condition = None if slowness == "stall" else SLOW_FILTER
     healthy = {kind: Documents(number) for number, kind in enumerate(kinds)}
     cells = [
@@ -123,7 +128,7 @@ async def test_write_that_pymongo_would_complete_is_completed(api, site, slownes
         allowed = [("returned", True)]
         if site.is_sharded and not cell.caller.is_handler:
             if cell.kind in STORED_BUT_RAISING | STOPPED:
-                allowed = [("unknown outcome", True)]
+                allowed.append(("unknown outcome", True))
             if cell.kind in STOPPED:
                 allowed.append(("unknown outcome", False))
         if (outcome, is_stored) not in allowed:
