@@ -59,6 +59,25 @@ def test_the_held_messages_of_all_partitions_share_a_bounded_delete(
         assert sorted(publisher.received(topic)) == sorted(KEYS)
 
 
+def test_the_lease_is_renewed_between_the_pieces_of_a_long_delete(
+    held_in_four_partitions, mongod, monkeypatch
+):
+    publisher, _ = held_in_four_partitions
+    monkeypatch.setattr("saferetry._outbox.relay.proof._MAX_DELETED", 1)
+    monkeypatch.setattr("saferetry._outbox.relay.lease._RENEWAL_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._outbox.relay.reader._TIMEOUT", TIMEOUT)
+    log, shop = CommandLog(), publisher.shop
+    with (
+        saferetry.MongoClient(mongod.uri, event_listeners=[log]) as client,
+        publisher.relay(App(shop.name, client, database=shop.db.name)),
+    ):
+        publisher.wait_until_held(0)
+    names = [next(iter(command)) for command in log.commands()]
+    writes = [name for name in names if name in ("update", "delete")]
+    assert writes.count("delete") == 4
+    assert ("delete", "delete") not in itertools.pairwise(writes)
+
+
 def test_an_open_transaction_is_named_and_nothing_is_resent_while_messages_keep_coming(
     shop, monkeypatch, caplog
 ):

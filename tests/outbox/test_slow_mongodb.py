@@ -10,6 +10,7 @@ from pymongo.errors import NetworkTimeout
 
 import saferetry
 from saferetry import App
+from saferetry._outbox.relay.pending import PendingMessages
 from saferetry._outbox.relay.producer import TransactionalProducer
 from tests.outbox.publisher import TIMEOUT, Publisher, open_transaction
 from tests.support import eventually
@@ -196,6 +197,23 @@ def test_a_release_that_times_out_is_completed_before_anything_is_sent(
             slow_outbox.wait_for(lambda: slow_outbox.updates["a"] == 3)  # it is held again
         slow_outbox.wait_for(is_empty(publisher))
     assert publisher.received() == VALUES * 2
+
+
+def test_a_release_in_a_replaced_log_that_times_out_keeps_the_order(publisher, monkeypatch):
+    def release_without_reply(*args):
+        yield from release(*args)
+        monkeypatch.setattr(PendingMessages, "release", release)
+        raise NetworkTimeout("timed out")
+
+    release = PendingMessages.release
+    monkeypatch.setattr(PendingMessages, "release", release_without_reply)
+    started(publisher)
+    publisher.publish(["old"], key="k")
+    publisher.outbox.update_many({}, {"$set": {"held": {"partition": 0, "first": 8, "last": 8}}})
+    publisher.publish(["new"], key="k")
+    with publisher.relay(**QUICK_STOP):
+        publisher.wait_until_sent()
+    assert publisher.received() == ["new", "old", "new"]
 
 
 @pytest.fixture

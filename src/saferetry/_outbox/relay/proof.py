@@ -156,14 +156,15 @@ class Proof:
         ids = {span: [batch.ids[index] for index in layout[span]] for span in layout}
         if to_hold := {span: ids[span] for span in unproven if ids[span]}:
             self._run(self._pending.hold(to_hold))
-        for span in unproven:
-            self._add(span)
         if arrived := [each for span in layout if span not in unproven for each in ids[span]]:
             # A successor's abort may have moved those offsets. Before that, it takes charge of the
             # messages, unless an earlier term has held them or it is of release 0.5 or earlier.
             if is_inherited or self._lease.needs_renewal:
                 self._run(self._lease.renew())
             self._run(self._pending.delete(arrived))
+        # This comes last, because it may release messages, which must not pass for arrived ones.
+        for span in unproven:
+            self._add(span)
 
     def sweep(self, keep_lease: Callable[[], None]) -> dict[Place, Document]:
         """Delete the held messages that have arrived, and return the lost ones to their queues.
@@ -305,6 +306,8 @@ class Proof:
     def _delete(self, spans: Sequence[Span]) -> None:
         """Delete the first spans of some partitions, which come in the order of each log."""
         for piece in _pieces(spans):
+            if self._lease.needs_renewal:
+                self._run(self._lease.renew())
             last_spans = {span.place: span for span in piece}
             self._run(self._pending.delete_held(*last_spans.values()))
             for place, count in Counter(span.place for span in piece).items():

@@ -95,9 +95,10 @@ class Term:
         self.proof.inherit(handover.doubted, handover.releasing)
         if batch is None:
             return
-        if commit:
+        # A release begins only after the batch is finished. What is left then must be sent again.
+        if commit and handover.releasing is None:
             self._finish_inherited(batch, commit, left)
-        elif left or self._may_have_undone_held(batch):
+        elif not commit and (left or self._may_have_undone_held(batch)):
             self.proof.doubt(batch.topics)
         self._forget_batch()
 
