@@ -7,6 +7,7 @@ from pymongo.errors import AutoReconnect
 from saferetry._retry.resend.document_keys import flattened
 from tests.support import random_name
 from tests.support.driving import done
+from tests.support.service import sync_only
 from tests.support.store import short_backoff
 
 __all__ = ["short_backoff"]
@@ -58,15 +59,56 @@ def test_and_remains_only_for_repeated_fields_and_invalid_clauses(query, flat):
         lambda editor: {"_id": 1, "editors": editor},
         lambda editor: {"_id": 1, "k": 1, "editors": editor},
         lambda editor: {"$and": [{"_id": 1}, {"editors": editor}]},
+        lambda editor: {"$and": [{"k": 1}, {"editors": editor}]},
+        lambda editor: {"k": 1, "$and": [{"editors": editor}]},
     ],
-    ids=["_id", "_id and shard key", "$and"],
+    ids=["_id", "_id and shard key", "$and", "$and without _id", "$and beside shard key"],
 )
-async def test_filters_with_one_id_and_different_elements_share_a_document(service, sharded, query):
+async def test_filters_with_different_elements_share_a_document(service, sharded, query):
     service.plain_db.c.insert_one(ARTICLE)
     requests = [assign(query("ann"), title="old"), assign(query("bob"), title="new")]
     with pytest.raises(AutoReconnect, match="rolled back on its shard"):
         await done(sharded.bulk_write(requests))
     assert service.stored("title") == ["new"]
+
+
+@sync_only
+def test_spellings_that_the_collation_equates_share_a_document(service, admin):
+    service.plain_db.create_collection("c", collation={"locale": "en", "strength": 1})
+    name = service.db.c.full_name
+    admin.admin.command("shardCollection", name, key={"k": 1}, collation={"locale": "simple"})
+    service.plain_db.c.insert_one({"k": 1, "sku": "e", "n": 5})
+    changes = [("e", 5), ("x", 6), ("É", 7)]
+    service.proxy.arm(command="update")
+    with pytest.raises(AutoReconnect, match="rolled back on its shard"):
+        service.db.c.bulk_write([assign({"$and": [{"k": 1}, {"sku": s}]}, n=n) for s, n in changes])
+    assert service.stored("n") == [7]
+
+
+@sync_only
+def test_array_that_the_write_has_overwritten_is_not_taken_for_absent(service, sharded):
+    service.plain_db.c.insert_one(ARTICLE)
+    ann, bob = ({"$and": [{"k": 1}, {"editors": editor}]} for editor in ("ann", "bob"))
+    requests = [UpdateOne(ann, {"$set": {"title": "old"}}, upsert=True), assign(bob, editors="bob")]
+    with pytest.raises(AutoReconnect, match="rolled back on its shard"):
+        sharded.bulk_write(requests)
+    assert service.stored("editors") == ["bob"]
+
+
+@pytest.mark.parametrize("tier", ["basic", ["basic", "trial"]], ids=["string", "array"])
+async def test_alternatives_for_one_id_get_through_without_the_find_privilege(
+    service, sharded, login, tier
+):
+    database = service.plain_db
+    database.c.insert_one({"_id": 1, "k": 1, "tier": tier, "n": 0})
+    privilege = {"resource": {"db": database.name, "collection": "c"}, "actions": ["update"]}
+    database.command("createRole", "sink", privileges=[privilege], roles=[])
+    users = database.client[login.get("authSource", "admin")]
+    users.command("updateUser", login["username"], roles=[{"role": "sink", "db": database.name}])
+    prices = {"gold": 5, "basic": 7}
+    requests = [assign({"_id": 1, "k": 1, "tier": name}, n=n) for name, n in prices.items()]
+    await done(sharded.bulk_write(requests))
+    assert (service.stored("n"), service.proxy.hits) == ([7], 1)
 
 
 async def test_one_id_is_noticed_beside_a_filter_without_any(service, sharded):

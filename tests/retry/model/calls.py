@@ -119,6 +119,8 @@ class _Call:
             return {"nModified": 0, "retriedStmtIds": list(self._executed), "cursor": cursor}
         if "count" in command:
             return (yield Count(command["query"]))
+        if "update" in command:  # it changes nothing, and counts its matches
+            return (yield Count(command["updates"][0]["q"]))
         is_targeted = (
             self._topology is not Topology.SHARDED or command["explain"]["updates"][0]["q"]
         )

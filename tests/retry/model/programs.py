@@ -63,7 +63,9 @@ class _Author:
         self._condition_share = rng.choice((0, 0, 0.4))
         self._and_share = rng.choice((0, 0, 0, 0.5, 1))
         # Filters with different values in an array can select one document.
-        self._names_editors = "_id" in self._filters[0] and rng.random() < 0.25
+        self._names_editors = rng.random() < 0.25
+        if self._names_editors and self._filters == [("k",)]:
+            self._and_share = 1  # the manual lists flat filters without `_id` as a limit
 
     def restrict_to_assignments(self) -> None:
         self._filters = self._filters[:1]
@@ -99,7 +101,7 @@ class _Author:
         if kind == "insert":
             return WriteOperation("insert", NAMESPACE, self._document(key))
         query = dict.fromkeys(rng.choice(self._filters), key)
-        if self._names_editors and "_id" in query:
+        if self._names_editors and ("_id" in query or self._filters == [("k",)]):
             query["editors"] = rng.choice(_EDITORS)
         if rng.random() < self._condition_share:
             query |= self._condition()

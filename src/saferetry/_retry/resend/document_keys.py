@@ -10,7 +10,8 @@ update with the key `{"sku": "b"}` is in another chain.
 
 Different values are not proof, because a field may be an array that holds both. Where one replica
 set runs the whole write, a long chain does no harm, so only `_id` separates operations. Across
-shards it could make the call raise, so other fields count too, unless an `_id` contradicts them.
+shards it could make the call raise, so other fields count too. Those that come from `$and`, or that
+an `_id` contradicts, count only once `shared_documents.py` has asked the server.
 """
 
 from __future__ import annotations
@@ -92,9 +93,22 @@ def without_fields(keys: Mapping[int, Document], fields: Collection[str]) -> dic
     }
 
 
-def unambiguous(all_keys: Keys) -> Keys:
-    """Return the keys without their `ambiguous_fields`."""
-    return {name: without_fields(keys, ambiguous_fields(keys)) for name, keys in all_keys.items()}
+def nested_fields(keys: Mapping[int, Document], writes: Sequence[WriteOperation]) -> list[str]:
+    """Return the fields in which the keys on a collection differ, and that one has from `$and`."""
+    queries = [writes[index].statement["q"] for index in keys if writes[index].kind != "insert"]
+    return [
+        field
+        for field in shared_fields(keys.values())
+        if any(field not in query for query in queries) and len(group_by(keys, [field])) > 1
+    ]
+
+
+def trusted_keys(writes: Sequence[WriteOperation], codec: CodecOptions[Any]) -> Keys:
+    """Return the keys of a command without their `ambiguous_fields` and `nested_fields`."""
+    return {
+        namespace: without_fields(keys, [*ambiguous_fields(keys), *nested_fields(keys, writes)])
+        for namespace, keys in keys_of(writes, codec).items()
+    }
 
 
 def flattened(query: Document) -> Document:

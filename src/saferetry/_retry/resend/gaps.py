@@ -28,7 +28,7 @@ from bson.codec_options import CodecOptions
 from saferetry._driver.bulk import WriteOperation
 from saferetry._driver.operation import CODEC_ERRORS
 from saferetry._driver.types import Document
-from saferetry._retry.resend.document_keys import Chain, keys_of, shared_fields, unambiguous
+from saferetry._retry.resend.document_keys import Chain, shared_fields, trusted_keys
 from saferetry._retry.resend.effects import (
     WHOLE,
     Change,
@@ -119,7 +119,7 @@ def plan_for_pieces(
 def may_be_sent_again(writes: Sequence[WriteOperation], codec: CodecOptions[Any]) -> bool:
     """Return whether a second call ends in the right state, whatever the first has left."""
     try:
-        all_keys = unambiguous(keys_of(writes, codec))
+        all_keys = trusted_keys(writes, codec)
         keys = {name: shared_fields(each.values()) for name, each in all_keys.items()}
         effects = [effect_of(write, keys[write.namespace], codec) for write in writes]
     except CODEC_ERRORS:  # in a command that has not been reached

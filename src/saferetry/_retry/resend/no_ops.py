@@ -21,7 +21,7 @@ from pymongo.errors import WriteError
 
 from saferetry._base.error_codes import Code, classify
 from saferetry._base.steps import Steps
-from saferetry._driver.bulk import WriteOperation, write_errors_in
+from saferetry._driver.bulk import Namespace, WriteOperation, write_errors_in
 from saferetry._driver.resend import Resend, UnsafeResendError, bulk_write_op, writes_of
 from saferetry._driver.types import Command
 from saferetry._retry.resend.document_keys import (
@@ -32,8 +32,9 @@ from saferetry._retry.resend.document_keys import (
     chains_by_key,
     equal_to,
     keys_of,
+    nested_fields,
     shared_fields,
-    unambiguous,
+    trusted_keys,
     without_fields,
 )
 from saferetry._retry.resend.gaps import (
@@ -47,6 +48,7 @@ from saferetry._retry.resend.gaps import (
 )
 from saferetry._retry.resend.reordering import OrderCheck, depends_on_order
 from saferetry._retry.resend.shard_targeting import NO_CHANGE, shard_for
+from saferetry._retry.resend.shared_documents import keys_select_different_documents
 
 NO_MATCH: Mapping[str, object] = {"_id": {"$in": []}}
 
@@ -85,6 +87,7 @@ class OrderedCommand:
     def __init__(self) -> None:
         self.order = OrderCheck()
         self._histories: list[History] = []
+        self._uses_whole_keys: dict[Namespace, bool] = {}  # once that has mattered to a plan
 
     def prepare(self, resend: Resend) -> Steps[None]:
         """Keep an operation that is not in the history from seeing the change of a later one.
@@ -97,26 +100,49 @@ class OrderedCommand:
             return
         bulk.restore_statements()  # an earlier resend's evidence may have been rolled back since
         writes = resend.writes
-        keys = keys_of(writes, resend.operation.codec_options)
-        chains = _with_an_order(chains_by_id(keys), writes)
+        whole_keys = keys_of(writes, resend.operation.codec_options)
+        chains = _with_an_order(chains_by_id(whole_keys), writes)
         if not chains:
             return
         is_one_piece = yield from _is_one_piece(resend, writes)
-        keys = unambiguous(keys) if is_one_piece else (yield from _keys_across_shards(resend, keys))
-        if not is_one_piece and not (chains := _with_an_order(chains_by_key(keys), writes)):
-            return
+        if is_one_piece:
+            keys = trusted_keys(writes, resend.operation.codec_options)
+        else:
+            keys = yield from _keys_across_shards(resend, writes, whole_keys)
+            if not _with_an_order(chains_by_key(keys), writes):
+                return
         history = yield from _probe(resend, writes)
         if (yield from self.order.finds_reordering(resend, writes, keys, history.executed)):
             raise _unknown_outcome(_REORDERED, resend)
         if is_one_piece:
             plan = plan_for_one_piece(writes, chains, history)
         else:
+            keys = yield from self._proven_keys(resend, keys, whole_keys, history)
+            chains = _with_an_order(chains_by_key(keys), writes)
             plan = yield from self._plan_for_pieces(resend, writes, chains, history)
         substitutes = {index: write or _as_no_op(writes[index]) for index, write in plan.items()}
         _check_size(resend, writes[: max(history.executed, default=-1) + 1], substitutes)
         for index, write in substitutes.items():
             if write.kind != "insert":
                 resend.replace(index, write)
+
+    def _proven_keys(
+        self, resend: Resend, trusted: Keys, whole: Keys, history: History
+    ) -> Steps[Keys]:
+        """Return the whole keys where the server shows that they separate a gap from the rest."""
+        proven = dict(trusted)
+        for namespace, keys in whole.items():
+            chains = chains_by_key({namespace: trusted[namespace]})
+            with_gaps = [chain for chain in chains if gaps_in(chain.indexes, history)]
+            if with_gaps and self._uses_whole_keys.get(namespace, True):
+                differ = yield from keys_select_different_documents(
+                    resend, keys, with_gaps, history
+                )
+                if self._uses_whole_keys.setdefault(namespace, differ) != differ:
+                    raise _unknown_outcome(_UNSETTLED_GAP, resend)  # an earlier plan relied on it
+            if self._uses_whole_keys.get(namespace):
+                proven[namespace] = keys
+        return proven
 
     def _plan_for_pieces(
         self,
@@ -167,8 +193,10 @@ def _is_one_piece(resend: Resend, writes: Sequence[WriteOperation]) -> Steps[boo
     return len(shards) == 1 and None not in shards and _size(resend, writes) <= _PIECE_SIZE
 
 
-def _keys_across_shards(resend: Resend, all_keys: Keys) -> Steps[Keys]:
-    """Return keys that tell the operations with one `_id` apart only by the shard key.
+def _keys_across_shards(
+    resend: Resend, writes: Sequence[WriteOperation], all_keys: Keys
+) -> Steps[Keys]:
+    """Return `trusted_keys`, in which the shard key also tells operations with one `_id` apart.
 
     A field of the shard key is never an array, and two shards can each have a document with that
     `_id`. Such a field is one without which a filter no longer leads to one shard.
@@ -183,7 +211,7 @@ def _keys_across_shards(resend: Resend, all_keys: Keys) -> Steps[Keys]:
                 rest = {name: value for name, value in key.items() if name != field}
                 if not (yield from shard_for(resend, namespace, equal_to(rest))):
                     doubtful.remove(field)
-        reliable[namespace] = without_fields(keys, doubtful)
+        reliable[namespace] = without_fields(keys, [*doubtful, *nested_fields(keys, writes)])
     return reliable
 
 

@@ -30,7 +30,7 @@ from saferetry._retry.resend.document_keys import (
     equal_to,
     flattened,
     keys_of,
-    unambiguous,
+    trusted_keys,
 )
 from saferetry._retry.resend.effects import Effect, Path, contains, effect_of
 
@@ -59,7 +59,7 @@ class OrderCheck:
             return False
         self._explained |= skipped
         writes = resend.writes
-        groups = _may_share_a_document(unambiguous(keys_of(writes, resend.operation.codec_options)))
+        groups = _may_share_a_document(trusted_keys(writes, resend.operation.codec_options))
         if not any(_overtaken(group, writes, skipped) for group in groups):
             return False
         self._skipped = skipped
@@ -77,7 +77,8 @@ class OrderCheck:
         self._explained |= executed
         if not resend.connection.is_mongos:
             return False
-        return (yield from _documents_show_reordering(resend, _histories(writes, keys, executed)))
+        histories = _histories(writes, keys_of(writes, resend.operation.codec_options), executed)
+        return (yield from _documents_show_reordering(resend, histories))
 
 
 def depends_on_order(command: Document) -> bool:
