@@ -184,8 +184,36 @@ def test_a_dict_that_also_fits_the_unions_typed_dict_becomes_its_model(model):
     deleted = {"key": "sku", "reason": "sold"}
     assert received(model | Deleted, json.loads, BOOK, deleted) == [model(**BOOK), deleted]
     assert received(dict[str, list[model | Deleted]], json.loads, {"a": [BOOK, deleted]}) == [
-        {"a": [model(**BOOK), deleted]}
+        {"a": [model(**BOOK), {"key": "sku"}]}
     ]
+
+
+class Item(TypedDict):
+    sku: str
+    discount: NotRequired[int]
+
+
+class Basket(TypedDict):
+    items: Annotated[list[Item], pydantic.AfterValidator(lambda items: items[::-1])]
+    currency: NotRequired[Annotated[str, pydantic.Field(default="EUR")]]
+
+
+def test_a_typed_dict_that_validation_changes_arrives_as_validated():
+    first, second = {"sku": "a", "discount": 50}, {"sku": "b"}
+    baskets = [{"items": [first, second], "currency": "USD"}, {"items": []}]
+    assert received(Pair | Basket, json.loads, *baskets) == [
+        {"items": [second, first], "currency": "USD"},
+        {"items": [], "currency": "EUR"},
+    ]
+
+
+class Parcelled(TypedDict):
+    pair: Pair
+
+
+def test_a_typed_dict_that_already_holds_its_model_keeps_its_other_keys():
+    value = {"pair": Pair(**BOOK), "sender": "north"}
+    assert received(Pair | Parcelled, lambda _: value, b"{}") == [value]
 
 
 def test_a_typed_dicts_constraint_is_checked():

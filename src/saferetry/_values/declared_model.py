@@ -50,7 +50,8 @@ class DeclaredModel:
         validated = self._reader.validate(data)
         if is_protobuf:
             return validated if is_model(validated) else value
-        return _with_undeclared_keys(validated, value)
+        # Validation drops a `TypedDict`'s undeclared keys, which the handler may need.
+        return value if _is_part_of(validated, value) else validated
 
     @cached_property
     def _can_validate(self) -> bool:
@@ -97,20 +98,13 @@ def _admits_data(part: Any) -> bool:
     return is_plain_mapping or protobuf.is_protobuf_class(part)
 
 
-def _with_undeclared_keys(validated: Any, given: Any) -> Any:
-    """Put back the keys that validation has dropped from each `TypedDict` outside a model."""
+def _is_part_of(validated: Any, given: Any) -> bool:
+    """Return whether validation has at most dropped keys, and has converted or added nothing."""
     if type(validated) is dict and isinstance(given, Mapping):
-        declared = {
-            key: _with_undeclared_keys(item, given[key]) if key in given else item
-            for key, item in validated.items()
-        }
-        # A validator of a mapping's keys replaces them, and drops none.
-        is_renamed = len(validated) == len(given) and validated.keys() != given.keys()
-        return declared if is_renamed else {**given, **declared}
-    is_sequence = type(validated) in (list, tuple) and isinstance(given, list | tuple)
-    if is_sequence and len(validated) == len(given):
-        return type(validated)(map(_with_undeclared_keys, validated, given))
-    return validated
+        return all(key in given and _is_part_of(validated[key], given[key]) for key in validated)
+    if type(validated) in (list, tuple) and isinstance(given, list | tuple):
+        return len(validated) == len(given) and all(map(_is_part_of, validated, given))
+    return validated is given or (validated == given) is True
 
 
 def _has_dict(value: object) -> bool:
