@@ -3,6 +3,7 @@
 import datetime as dt
 import threading
 from collections import OrderedDict, defaultdict, deque, namedtuple
+from collections.abc import Mapping
 from functools import cached_property, partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -79,6 +80,50 @@ class Lists(defaultdict):
     __getattr__ = defaultdict.__getitem__
 
 
+class Defaulting(dict):
+    """Like `DefaultFactoryMunch`, it has an attribute that its `__dict__` does not show."""
+
+    def __init__(self, factory, **items):
+        super().__init__(items)
+        self.factory = factory
+
+    @property
+    def __dict__(self):
+        return dict(self)
+
+    def __getattr__(self, name):
+        if name not in self:
+            self[name] = self.factory()
+        return self[name]
+
+
+class Guarded(Attributes):
+    """Has a lock, which only its own rules can replace."""
+
+    def __init__(self, items):
+        super().__init__(items)
+        self.lock = threading.Lock()
+
+    def __reduce__(self):
+        return Guarded, (dict(self),)
+
+
+class ByNumber(Mapping):
+    """Converts the keys that it is asked for."""
+
+    def __getitem__(self, key):
+        return {1: "one"}[int(key)]
+
+    def __iter__(self):
+        return iter([1])
+
+    def __len__(self):
+        return 1
+
+    def __getattr__(self, name):
+        raise AttributeError(name)
+
+
 def cyclic():
     kind = Plain()
     kind.all = [kind]
@@ -96,7 +141,6 @@ CONSTANTS = {
     ),
     "own rules": lambda: WithoutLock(lock=threading.Lock(), rates=[1]),
     "incomparable": Incomparable,
-    "cached property": Labelled,
 }
 Named = namedtuple("Named", "content")
 HOLDERS = [
@@ -147,7 +191,6 @@ def test_a_constant_stays_itself_beside_what_is_reset(make):
     def work(message):
         kind, lines = part_of(message, "value").content
         lines.append("fee")
-        getattr(kind, "label", None)
         str(getattr(kind, "path", None))
         return kind is constant, list(lines)
 
@@ -182,6 +225,10 @@ CHANGES = {
     "cached list": (Labelled, lambda x: x.label.pop()),
     "cycle": (cyclic, lambda x: x.all.pop() is x),
     "added key": (lambda: Lists(list), lambda x: [list(x), x.lines.append(1)]),
+    "hidden attribute": (
+        lambda: Defaulting(list),
+        lambda x: [x.factory, setattr(x, "factory", set)],
+    ),
 }
 
 
@@ -189,6 +236,19 @@ CHANGES = {
 def test_every_kind_of_change_is_reset(make, change):
     seen = run_thrice(lambda given: change(given.content), Plain(content=make()))
     assert seen == [change(make())] * 3
+
+
+def test_a_rerun_computes_a_cached_property_anew_and_the_original_keeps_its_own():
+    balances = iter([10, 20, 30])
+
+    class Account:
+        @cached_property
+        def balance(self):
+            return next(balances)
+
+    account = Account()
+    assert run_thrice(lambda given: given.balance, account) == [10, 20, 30]
+    assert vars(account) == {"balance": 10}
 
 
 def test_an_object_that_only_the_second_attempt_changes_is_reset():
@@ -249,9 +309,49 @@ def test_a_dict_with_attributes_is_reset_and_gets_no_keys(wrap, find):
         payload.lines.append("fee")
         return {key: list(lines) for key, lines in payload.items()}
 
-    for payload in (Attributes(lines=[]), Lists(list, lines=[])):
+    for payload in (
+        Attributes(lines=[]),
+        Lists(list, lines=[]),
+        Defaulting(list, lines=[]),
+        Guarded({"lines": []}),
+    ):
         assert run_thrice(work, wrap(payload)) == [{"lines": ["fee"]}] * 3
         assert list(payload) == ["lines"]
+
+
+def test_a_copy_has_the_attributes_that_a_dict_hides():
+    def work(order):
+        order.fees.append(1)
+        return list(order.fees)
+
+    assert run_thrice(work, Defaulting(list)) == [[1]] * 3
+
+
+def test_an_unchanged_dict_that_hides_its_attributes_stays_itself():
+    constant = Defaulting(list, rates=[1])
+    assert run_thrice(lambda given: given is constant, constant) == [True] * 3
+
+
+def test_a_dict_with_attributes_that_cannot_be_copied_gets_no_keys():
+    shared = Defaulting(list, lock=threading.Lock())
+    assert run_thrice(lambda given: given is shared, shared) == [True] * 3
+    assert list(shared) == ["lock"]
+
+
+def test_a_mapping_may_refuse_text_as_a_key():
+    assert run_thrice(lambda names: names["1"], ByNumber()) == ["one"] * 3
+
+
+def test_a_dict_that_is_not_compared_is_copied_once():
+    copies = []
+
+    class Counted(Attributes):
+        def __deepcopy__(self, memo):
+            copies.append(self)
+            return Counted(self)
+
+    run_thrice(len, Counted())
+    assert len(copies) == 1
 
 
 @pytest.mark.parametrize(("wrap", "find"), WAYS.values(), ids=WAYS)
@@ -282,6 +382,7 @@ def test_a_dict_that_adds_keys_matches_the_record_of_release_0_6():
     # That release added this key before it hashed the argument.
     assert place("k", {"cents": 30, "raw_message": []}) == 2
     assert place("k", Lists(list, cents=30)) == 2
+    assert place("k", Defaulting(list, cents=30)) == 2
 
 
 def test_a_dict_with_a_messages_keys_as_attributes_is_still_a_message():

@@ -5,7 +5,8 @@ sentinel that the handler compares by identity.
 
 An object has changed if it holds other members than before, or if one of its members has changed.
 Members are compared by identity, so the `__eq__` of a user's class has no say. An object whose
-state cannot be read counts as changed.
+state cannot be read counts as changed. So does one that has filled a cache, which may rest on what
+the attempt has read or written.
 """
 
 from __future__ import annotations
@@ -28,7 +29,6 @@ from saferetry._base.clock import DATE_TYPES
 from saferetry._values.objects import (
     CONTAINERS,
     dict_of,
-    is_cached_property,
     items_of,
     native_base_of,
     pairs_of,
@@ -86,7 +86,7 @@ class ChangeWatch:
             self._states[id(owner)] = (owner, state)
 
     def reuse_unchanged(self, reset_in_place: Container[int]) -> dict[int, object]:
-        """Return the unchanged objects by `id`, after emptying the caches that they have filled.
+        """Return the unchanged objects by `id`.
 
         Args:
             reset_in_place: the `id` of each object whose changes are undone in another way.
@@ -97,11 +97,6 @@ class ChangeWatch:
             address = pending.pop()
             if unchanged.pop(address, None) is not None and address not in reset_in_place:
                 pending.extend(self._holders.get(address, ()))
-        for address in unchanged:
-            owner, state = self._states[address]
-            if state is not None and address not in reset_in_place:
-                for name in _filled_caches(owner, state):  # they may rest on uncommitted data
-                    dict_of(owner).pop(name, None)
         return unchanged
 
     def _unshared_members(self, owner: object, state: _State | None) -> list[object]:
@@ -162,16 +157,9 @@ def _differs(owner: object, before: _State | None) -> bool:
     now = _state_of(owner)
     if before is None or now is None:
         return True
-    for name in _filled_caches(owner, before):
-        now.attributes.pop(name, None)
     old, new = ([*state.shape, *state.attributes, *state.members] for state in (before, now))
     return len(old) != len(new) or not all(map(_is_same, old, new))
 
 
 def _is_same(old: object, new: object) -> bool:
     return old is new or (type(old) is type(new) and type(old) in (str, bytes, int) and old == new)
-
-
-def _filled_caches(owner: object, before: _State) -> list[str]:
-    added = dict(pairs_of(dict_of(owner))).keys() - before.attributes.keys()
-    return [name for name in added if isinstance(name, str) and is_cached_property(owner, name)]

@@ -145,13 +145,13 @@ class FingerprintRule:
     def _hash(self, arguments: Mapping[str, Any], *, normal: bool) -> Fingerprint:
         digest = hashlib.sha256()
         details = ArgumentDetails(normal=normal)
-        for name in sorted(arguments):
+        for name in filter(self.compares, sorted(arguments)):
             value = with_invented_keys(arguments[name])
             try:
                 if self._is_compared(name, value):
                     digest.update(encode(name, _message_content(value), normal=normal))
                     self._add_compared(details, name, value)
-                elif type(value) not in SCALAR_TYPES and (self._same is None or name in self._same):
+                elif type(value) not in SCALAR_TYPES:
                     self._add_omitted(details, name, value)
             except RecursionError:
                 raise too_deep(name) from None

@@ -11,7 +11,7 @@ from typing import Any
 
 from saferetry._identity.messages import MESSAGE_FIELDS
 from saferetry._values.copying import DeepCopier
-from saferetry._values.objects import is_attribute_dict
+from saferetry._values.objects import has_key, is_attribute_dict
 
 
 def with_invented_keys(argument: Any) -> Any:
@@ -27,7 +27,7 @@ def with_invented_keys(argument: Any) -> Any:
 
 def _after_asking(value: Any) -> object:
     kind: type = type(value)
-    if not is_attribute_dict(kind) or "raw_message" in value:
+    if not is_attribute_dict(kind) or has_key(value, "raw_message"):
         return value
     try:
         # The items stay themselves, because the models among them are reset in place.

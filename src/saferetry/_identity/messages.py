@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from saferetry._driver.topology import namespace_of
-from saferetry._values.objects import is_attribute_dict
+from saferetry._values.objects import has_key, is_attribute_dict
 from saferetry._values.serialization import SCALAR_TYPES
 
 _PLAIN_TYPES = SCALAR_TYPES | {dict, list, tuple}
@@ -89,7 +89,7 @@ def _lacks_keys(value: Any, *names: str) -> bool:
     """Return whether a dict with attributes would have to make up one of these."""
     kind: type = type(value)
     return is_attribute_dict(kind) and not all(
-        name in value or inspect.getattr_static(value, name, _MISSING) is not _MISSING
+        has_key(value, name) or inspect.getattr_static(value, name, _MISSING) is not _MISSING
         for name in names
     )
 

@@ -4,6 +4,9 @@
 its keys. It also cannot say which part has defeated it, so a service with a lock would be tried
 again for each payload that refers to it. An object whose class has no rules for copying is
 therefore copied here, member by member. Any other is left to `copy.deepcopy`, with the same memo.
+
+A dict with attributes is copied member by member even if it has rules for pickling, because those
+of `DefaultFactoryMunch` lose its factory. Its rules serve only if a member cannot be copied.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ import copyreg
 import operator
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterable
+from dataclasses import dataclass
 from functools import lru_cache
 from itertools import chain
 from types import SimpleNamespace
@@ -21,6 +25,7 @@ from typing import Any
 from saferetry._values.objects import (
     CONTAINERS,
     dict_of,
+    hides_dict,
     is_attribute_dict,
     items_of,
     native_base_of,
@@ -33,6 +38,16 @@ _KNOWN_BASES = (object, SimpleNamespace, dict, OrderedDict, defaultdict, list, s
 _RULES = ("__reduce__", "__reduce_ex__", "__getstate__", "__setstate__", "__new__")
 # These write rules for a class with slots, which only list its fields.
 _RULE_GENERATORS = ("attr._make", "dataclasses")
+
+
+@dataclass(frozen=True, slots=True)
+class _Recipe:
+    """A result of `__reduce_ex__`, from which `copy.copy` builds the object that it describes."""
+
+    parts: tuple[Any, ...]
+
+    def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
+        return self.parts
 
 
 class DeepCopier:
@@ -62,6 +77,8 @@ class DeepCopier:
         try:
             if _has_own_rules(kind):
                 return copy.deepcopy(value, self._memo)
+            if is_attribute_dict(kind):
+                return self._copy_attribute_dict(value)
             return self._copy_tuple(value) if issubclass(kind, tuple) else self._copy_object(value)
         except Exception:
             self._uncopyable[id(value)] = value
@@ -70,6 +87,19 @@ class DeepCopier:
     def _refuse_uncopyable(self, values: Iterable[object]) -> None:
         if any(id(each) in self._uncopyable for each in values):
             raise copy.Error("this object has failed to be copied before")
+
+    def _copy_attribute_dict(self, value: Any) -> object:
+        size = len(self._memo)
+        try:
+            return self._copy_tuple(value) if isinstance(value, tuple) else self._copy_object(value)
+        except Exception:  # noqa: BLE001 - its own rules may replace a member such as a lock
+            while len(self._memo) > size:  # these copies may be incomplete
+                self._memo.popitem()
+        parts = value.__reduce_ex__(4)
+        # After the constructor, its arguments and the state come iterators of the items.
+        items = (self.copy(list(each or ())) for each in parts[3:])
+        recipe = _Recipe((parts[0], *map(self.copy, parts[1:3]), *items))
+        return self._remember(value, copy.copy(recipe))
 
     def _copy_object(self, value: Any) -> object:
         kind: type = type(value)
@@ -99,11 +129,15 @@ class DeepCopier:
         return clone
 
     def _copy_attributes(self, value: object, clone: object) -> None:
+        kind: type = type(value)
         attributes, slots = dict_of(value), slots_of(value)
         if self._uncopyable:  # at once, because a large member may come before the one that fails
             self._refuse_uncopyable(chain(dict.values(attributes), slots.values()))
         if attributes is value:  # a dict that serves as its own `__dict__`
             object.__setattr__(clone, "__dict__", clone)
+        elif hides_dict(kind):
+            for name, member in pairs_of(attributes):
+                object.__setattr__(clone, name, self.copy(member))
         else:
             of_clone = dict_of(clone)
             for name, member in pairs_of(attributes):

@@ -1,14 +1,17 @@
-"""Reads the attributes and items of users' objects, without running any code of their classes."""
+"""Reads the attributes and items of users' objects from where Python stores them.
+
+That bypasses a class's `__getattr__`, `__iter__` and `items`, which may change the object. Its code
+does run in `has_key`, and for the `__dict__` of a proxy that has none of its own.
+"""
 
 from __future__ import annotations
 
-import contextlib
 import inspect
 from collections import OrderedDict, deque
 from collections.abc import Mapping
 from functools import lru_cache
 from itertools import islice
-from types import BuiltinFunctionType, MemberDescriptorType
+from types import BuiltinFunctionType, GetSetDescriptorType, MemberDescriptorType
 from typing import Any
 
 CONTAINERS = (dict, list, set, tuple, deque)
@@ -38,6 +41,22 @@ def is_attribute_dict(kind: type) -> bool:
     return hasattr(kind, "__getattr__") and issubclass(kind, Mapping)
 
 
+def has_key(mapping: Mapping[Any, Any], name: str) -> bool:
+    """Return whether a mapping has a key, even if it refuses keys of that kind."""
+    try:
+        return name in mapping
+    except Exception:  # noqa: BLE001 - it converts its keys, as with `int`
+        return False
+
+
+@lru_cache(maxsize=1024)
+def hides_dict(kind: type) -> bool:
+    """Return whether a class replaces the `__dict__` that its instances have, as `Munch` does."""
+    offered = next((vars(cls)["__dict__"] for cls in kind.__mro__ if "__dict__" in vars(cls)), None)
+    is_genuine = isinstance(offered, GetSetDescriptorType | MemberDescriptorType | None)
+    return bool(kind.__dictoffset__) and not is_genuine
+
+
 def is_cached_property(owner: object, name: str) -> bool:
     """Recognise that of `functools`, and those of Django and others, which are named alike."""
     member = inspect.getattr_static(type(owner), name, None)
@@ -64,9 +83,13 @@ def pairs_of(mapping: dict[Any, Any]) -> list[tuple[Any, Any]]:
 
 def dict_of(value: object) -> dict[str, object]:
     """Return an object's own `__dict__`, or else an empty dict."""
-    if type(value) in CONTAINERS:  # an exception would take far longer
+    kind: type = type(value)
+    if kind in CONTAINERS:  # an exception would take far longer
         return {}
     try:
+        if hides_dict(kind):
+            state: Any = object.__getstate__(value)  # with slots, a pair; if empty, None
+            return (state[0] if type(state) is tuple else state) or {}
         attributes: dict[str, object] = object.__getattribute__(value, "__dict__")
     except Exception:  # noqa: BLE001 - there is none, or it is that of an unbound proxy
         return {}
@@ -78,8 +101,10 @@ def slots_of(value: object) -> dict[MemberDescriptorType, object]:
     kind: type = type(value)
     values = {}
     for slot in _declared_slots(kind):
-        with contextlib.suppress(AttributeError):  # not assigned
+        try:
             values[slot] = slot.__get__(value)
+        except AttributeError:  # not assigned
+            continue
     return values
 
 
