@@ -19,6 +19,13 @@ OVERLOAD = {"errorCode": 462, "errorLabels": LABELS}
 
 
 @pytest.fixture
+def checks(admin):
+    """The commands between the lookup of the first copy and the resend."""
+    for_upserts = ["explain"] if admin.server_info()["versionArray"] >= [7, 1] else []
+    return [*for_upserts, "explain", "update", "explain"]
+
+
+@pytest.fixture
 def write_with_faults(cluster, service, shard, login):
     """A function that writes, and returns its commands. It takes the fault of each by number."""
     shard("c")
@@ -45,20 +52,20 @@ def write_with_faults(cluster, service, shard, login):
 
 
 async def test_each_check_is_answered_once_while_every_other_command_is_rejected(
-    service, write_with_faults
+    service, write_with_faults, checks
 ):
     service.proxy.arm(command="update")
     names = await write_with_faults(lambda number: OVERLOAD if number % 2 else None)
-    checks = ["aggregate", "explain", "explain", "update", "explain"]
-    assert names == ["update", *(name for name in [*checks, "update"] for _ in range(2))]
+    needed = ["aggregate", *checks, "update"]
+    assert names == ["update", *(name for name in needed for _ in range(2))]
 
 
 async def test_answers_are_forgotten_after_an_error_that_may_be_a_failover(
-    service, write_with_faults
+    service, write_with_faults, checks
 ):
     service.proxy.arm(command="update")
-    names = await write_with_faults(lambda number: {"errorCode": 189} if number == 5 else None)
-    checks = ["explain", "explain", "update", "explain"]
+    last = len(checks) + 1
+    names = await write_with_faults(lambda number: {"errorCode": 189} if number == last else None)
     assert names == ["update", "aggregate", *checks, *checks, "update"]
 
 

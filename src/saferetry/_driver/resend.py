@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 import bson
-from pymongo.errors import PyMongoError
+from pymongo.errors import OperationFailure, PyMongoError
 
 from saferetry._base.error_codes import classify
 from saferetry._base.steps import Steps
@@ -94,8 +94,10 @@ class Resend:
         server = None if self.connection.is_mongos else self.connection.address
         try:
             question = server, database, bson.encode(command, codec_options=codec)
-            if question in self.answers:
-                return self.answers[question]
+            if (known := self.answers.get(question)) is not None:
+                if not known.get("ok"):
+                    raise OperationFailure(known.get("errmsg", ""), known.get("code"), known)
+                return known
             reply: Document = yield lambda: self.conn.command(
                 database,
                 command,
@@ -108,6 +110,9 @@ class Resend:
         except (PyMongoError, *CODEC_ERRORS) as exc:
             if classify(exc).may_pass:
                 raise
+            # A refusal is an answer too: before 7.1, it says that a filter lacks the shard key.
+            if isinstance(exc, OperationFailure) and exc.details and exc.details.get("ok") == 0:
+                self.answers[question] = exc.details
             raise UnsafeResendError(
                 f"the check that a retry is safe failed with {type(exc).__name__}"
             ) from exc
