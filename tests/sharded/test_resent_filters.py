@@ -86,6 +86,16 @@ def test_spellings_that_the_collation_equates_share_a_document(service, admin):
 
 
 @sync_only
+def test_ids_in_and_that_the_collation_equates_share_a_document(service):
+    service.plain_db.create_collection("c", collation={"locale": "en", "strength": 1})
+    service.plain_db.c.insert_one({"_id": "e", "k": 1, "n": 5})
+    changes = [("e", 5), ("é", 7)]
+    service.proxy.arm(command="update")
+    service.db.c.bulk_write([assign({"$and": [{"_id": i}, {"k": 1}]}, n=n) for i, n in changes])
+    assert (service.stored("n"), service.proxy.hits) == ([7], 1)
+
+
+@sync_only
 def test_array_that_the_write_has_overwritten_is_not_taken_for_absent(service, sharded):
     service.plain_db.c.insert_one(ARTICLE)
     ann, bob = ({"$and": [{"k": 1}, {"editors": editor}]} for editor in ("ann", "bob"))

@@ -101,13 +101,12 @@ class OrderedCommand:
         bulk.restore_statements()  # an earlier resend's evidence may have been rolled back since
         writes = resend.writes
         whole_keys = keys_of(writes, resend.operation.codec_options)
-        chains = _with_an_order(chains_by_id(whole_keys), writes)
+        keys = trusted_keys(writes, resend.operation.codec_options)
+        chains = _with_an_order(chains_by_id(keys), writes)
         if not chains:
             return
         is_one_piece = yield from _is_one_piece(resend, writes)
-        if is_one_piece:
-            keys = trusted_keys(writes, resend.operation.codec_options)
-        else:
+        if not is_one_piece:
             keys = yield from _keys_across_shards(resend, writes, whole_keys)
             if not _with_an_order(chains_by_key(keys), writes):
                 return
