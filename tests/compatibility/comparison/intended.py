@@ -31,6 +31,25 @@ def equals_case(last_row):
     return check
 
 
+# The handler gets what it would without the disturbance, and the caller keeps its constants.
+is_undisturbed = either(
+    equals_case("undisturbed"), becomes("left to the caller", r'\[("[^"]*<the \w+>\)"(, )?)+\]')
+)
+
+
+def is_handled(payload):
+    """The payload arrives with this description, and the calls end as they do for a plain dict."""
+
+    def check(difference, candidate):
+        if difference.aspect in ("outcomes", "failures"):
+            *way, _, disturbance = difference.case.split(" / ")
+            plain = candidate[" / ".join([*way, "dict", disturbance])]
+            return difference.candidate == plain[difference.aspect]
+        return {re.sub(r"^\d: ", "", each) for each in difference.candidate} == {payload}
+
+    return check
+
+
 def is_refused(difference, candidate):
     """The guard refuses the retry, so the write is applied once, or never if it did not arrive."""
     if difference.aspect == "stored" and difference.case.endswith("lost request"):
@@ -57,8 +76,42 @@ def _is_dict_within(smaller, larger):
     return smaller.startswith("dict(") and larger.startswith(smaller.removesuffix(")"))
 
 
+_DISTURBED = "(rerun|bad neighbour) of a"
+_SINCE_0_6 = [
+    Intended(
+        "A rerun now gets a copy only of what has changed",
+        "calls",
+        f".* / (constant|sentinel)[^/]* / {_DISTURBED} .*",
+        is_undisturbed,
+    ),
+    Intended(
+        "A payload whose `__getattr__` reads from a dict raised",
+        "calls",
+        ".* / dict with attributes / .*",
+        is_handled("AttributeDict('cents': 30)"),
+    ),
+    Intended(
+        "A dict that creates missing attributes",
+        "calls",
+        ".* / growing dict / .*",
+        is_handled("GrowingDict('cents': 30)"),
+    ),
+]
 INTENDED = {
     "0.5": [
+        *_SINCE_0_6,
+        Intended(
+            "A rerun could store a wrong value",
+            "calls",
+            f"(confluent-kafka|kafka-python|aiokafka) .* / {_DISTURBED} modifier",
+            equals_case("undisturbed"),
+        ),
+        Intended(
+            "A Protobuf `Struct` as an argument or a payload raised",
+            "calls",
+            ".* / Protobuf Struct / .*",
+            is_handled('Struct({"cents": 30.0})'),
+        ),
         Intended(
             "Release 0.5 dropped the undeclared keys",
             "decoding",
@@ -73,6 +126,7 @@ INTENDED = {
         ),
     ],
     "0.6": [
+        *_SINCE_0_6,
         Intended(
             "Release 0.6 could pass a dict instead of your model",
             "decoding",

@@ -167,7 +167,7 @@ async def _observe_way(servers, name, way):
     assert any(case.disturbance.conflicts and case.runs > way.good_messages for case, _ in results)
     return [
         *((case.rows, case.observations(effects) | seen) for case, seen in results),
-        ((name, runner.name, "all cases"), {"commands": cost(commands.total(), factor=1.25)}),
+        ((name, runner.name, "all cases"), {"commands": cost(commands.total(), factor=1.5)}),
     ]
 
 

@@ -142,7 +142,7 @@ HOLDERS = {
     "model": (Model, add_to_attribute),
     "plain class": (Plain, add_to_attribute),
 }
-PAYLOADS = {
+SIMPLE_PAYLOADS = {
     "bytes": Payload(lambda: b"30"),
     "dict": Payload(make_rich_dict, add_to_item),
     "named tuple": Payload(lambda: Pair("ada", [30]), lambda payload: payload.amounts.append(1)),
@@ -156,6 +156,9 @@ PAYLOADS = {
     "cycle": Payload(make_cycle, add_to_attribute),
     "one object twice": Payload(make_twins, lambda payload: add_to_attribute(payload[0])),
     **PARTS,
+}
+PAYLOADS = {
+    **SIMPLE_PAYLOADS,
     **{
         f"{name} in a {holder}": holding(*HOLDERS[holder], part)
         for name, part in PARTS.items()

@@ -1,4 +1,7 @@
-"""`@app.topic` on Kafka: each mode, with each payload, under each disturbance."""
+"""`@app.topic` on Kafka: each mode, with each payload, under each disturbance.
+
+The payloads inside of holders are left out, because a worker decodes anew for each attempt.
+"""
 
 import itertools
 from concurrent.futures import ThreadPoolExecutor
@@ -8,7 +11,7 @@ from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
 
 from saferetry import App
 from tests.compatibility.comparison.corpus.disturbances import DISTURBANCES, Case, Ledger
-from tests.compatibility.comparison.corpus.payloads import PAYLOADS
+from tests.compatibility.comparison.corpus.payloads import SIMPLE_PAYLOADS
 from tests.compatibility.comparison.corpus.runners import ASYNC, SYNC, crash_of, worker
 from tests.compatibility.comparison.corpus.servers import unique_name, wait_for
 
@@ -28,7 +31,7 @@ def observe(servers):
     messages = [
         (topic, str(number), payload)
         for disturbance, topic in topics.items()
-        for payload in PAYLOADS
+        for payload in SIMPLE_PAYLOADS
         for number in DISTURBANCES[disturbance].numbers(1)
     ]
     servers.produce(messages)
@@ -43,11 +46,11 @@ def observe(servers):
 def wait_until_consumed(app, ended, ends):
     """Wait until the worker has reached these offsets of its topics, or has ended."""
 
-    def has_caught_up():
-        offsets = {each.topic: each.offset for each in app.partitions()}
-        return ended.done() or offsets == ends
+    def offsets():
+        return {each.topic: each.offset for each in app.partitions()}
 
-    assert wait_for(has_caught_up), app.partitions()
+    while not ended.done() and (latest := offsets()) != ends:
+        assert wait_for(lambda: ended.done() or offsets() != latest), app.partitions()
 
 
 def _consume(servers, topics, ends, mode):
@@ -61,7 +64,7 @@ def _consume(servers, topics, ends, mode):
     for name, disturbance in DISTURBANCES.items():
         cases = {
             payload: Case((mode, runner.name, payload, name), row, disturbance, ledger, database)
-            for payload, row in PAYLOADS.items()
+            for payload, row in SIMPLE_PAYLOADS.items()
         }
         _declare(app, runner, topics[name], options, cases)
         all_cases += cases.values()
