@@ -13,6 +13,7 @@
 #   make test-kafka    the Kafka tests on Apache Kafka; needs Java 17 and Maven. Another client: CONFLUENT_KAFKA=2.13.0
 #                      on another broker, also for the chaos runs: KAFKA_VERSION=3.9 or 4.2
 #   make test-upgrade  releases 0.1 to 0.6 beside this one, on Apache Kafka; needs the git history
+#   make compare       its last step: ordinary programs on the last release and on this tree: RELEASE=0.5 SECTIONS=calls
 #   make chaos         consumers under faults on three Kafka brokers: MESSAGES=20000 MODES=batch PROTOCOLS=consumer
 #   make chaos-outbox  topic to MongoDB to topic under faults: MESSAGES=20000 MODES=batch TOPOLOGY=sharded BROKERS=3 ROUNDS=20
 #   make chaos-leaderless relays commit while crashed brokers leave their partitions without a leader: COMMITS=100
@@ -66,7 +67,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Some tests run scripts from the same directory.
 HAS_ROOM_IN_MEMORY = $(shell grep -qs ' /dev/shm .*noexec' /proc/mounts || \
 	df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 > 8 * 1024 * 1024')
-pytest compose test-kafka test-slices test-upgrade: export TMPDIR ?= $(if $(HAS_ROOM_IN_MEMORY),/dev/shm,/tmp)
+pytest compose test-kafka test-slices test-upgrade compare: export TMPDIR ?= $(if $(HAS_ROOM_IN_MEMORY),/dev/shm,/tmp)
 
 export KAFKA_VERSION
 ifdef MONGODB
@@ -74,7 +75,7 @@ export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help mongod kafka agents demo test test-fast test-python test-slices test-kafka test-upgrade chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks model mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
+.PHONY: help mongod kafka agents demo test test-fast test-python test-slices test-kafka test-upgrade compare chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks model mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
 .DELETE_ON_ERROR:
 
 help:
@@ -164,6 +165,12 @@ test-slices: kafka mongod
 
 test-upgrade: kafka mongod
 	KAFKA_SERVER=apache $(PYTEST) -m history tests/compatibility/upgrade $(PYTEST_ARGS)
+	$(MAKE) --no-print-directory compare
+
+# It starts processes of its own, which share one MongoDB and one Kafka.
+compare: kafka mongod
+	KAFKA_SERVER=apache COMPARE_RELEASE=$(RELEASE) COMPARE_CANDIDATE=$(CANDIDATE) COMPARE_SECTIONS="$(SECTIONS)" \
+		$(BIN)/pytest -m history -rfEP tests/compatibility/comparison
 
 chaos: kafka mongod
 	$(BIN)/python -m tests.chaos --messages $(or $(MESSAGES),20000) \
