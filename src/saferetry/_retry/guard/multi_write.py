@@ -118,8 +118,10 @@ def note_result(operation: Operation, result: Any) -> None:
     """Take back what `forget_removed` has assumed, if a delete has removed nothing."""
     if not _failures or (removal := operation.removal) is None or removal.extent == "all":
         return
+    bulk = operation.bulk
     # An unacknowledged delete reports no count.
-    if result.get("n") != 0 if operation.bulk is None else has_written(operation.bulk):
+    may_have_deleted = result.get("n") != 0 if bulk is None else has_written(bulk)
+    if may_have_deleted:
         return
     for failed in _recent_failures():
         if failed.deletes and failed.is_undone_by(removal):
