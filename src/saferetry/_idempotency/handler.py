@@ -20,7 +20,7 @@ from saferetry._driver.types import AnyClient
 from saferetry._idempotency.model import Failure
 from saferetry._idempotency.store import COLLECTION
 from saferetry._identity.batch import BatchIdentity, uncompared_data
-from saferetry._identity.call import CallIdentity, Resend
+from saferetry._identity.call import CallIdentity, DuplicateMark
 from saferetry._identity.faststream import require_safe_nack
 from saferetry._identity.fingerprint import (
     Fingerprint,
@@ -209,7 +209,7 @@ class Handler:
             databases=self._fingerprint_rule.databases_of(instance),
             is_message=is_message,
             message=mark,
-            resend=self._resend_of(arguments) if may_be_resent else None,
+            duplicate_mark=self._duplicate_mark_of(arguments) if may_be_resent else None,
             delivery=_delivery_of(arguments, fingerprint) if may_be_resent else "",
             result_codec=self._result_codec,
             former_key=self.key_rule.former_key_of(arguments, instance),
@@ -289,7 +289,7 @@ class Handler:
                 return self._fingerprint_rule.mark_of(name, message)
         return None
 
-    def _resend_of(self, arguments: Mapping[str, Any]) -> Resend | None:
+    def _duplicate_mark_of(self, arguments: Mapping[str, Any]) -> DuplicateMark | None:
         positions = []
 
         def as_resent(value: object) -> object:
@@ -306,7 +306,7 @@ class Handler:
         if not positions:
             return None
         digest = hashlib.sha256(",".join(positions).encode()).hexdigest()[:16]
-        return Resend(digest, self._fingerprint_of(resent))
+        return DuplicateMark(digest, self._fingerprint_of(resent))
 
 
 def _delivery_of(arguments: Mapping[str, Any], fingerprint: Fingerprint) -> str:

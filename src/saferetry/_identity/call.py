@@ -29,7 +29,7 @@ _NEW_TOPIC_REMEDY = (
 
 
 @dataclass(frozen=True, slots=True)
-class Resend:
+class DuplicateMark:
     """Recognises a producer's duplicate under a key that is not the message's position.
 
     Attributes:
@@ -54,7 +54,7 @@ class CallIdentity:
         databases: for a method, the databases that its object refers to.
         is_message: whether an argument is a Kafka message or a list of them, whatever the key.
         message: describes the message whose position is the key, if there is one.
-        resend: describes the call's messages if none has the key as its position.
+        duplicate_mark: describes the call's messages if none has the key as its position.
         delivery: in that case, a hash that tells the call from one with later messages.
         is_declined: whether the record is only of that delivery, and leaves the key unused.
         result_codec: stores the result; None for a consumer's batch.
@@ -74,7 +74,7 @@ class CallIdentity:
     databases: tuple[str, ...] = ()
     is_message: bool = False
     message: MessageMark | None = None
-    resend: Resend | None = None
+    duplicate_mark: DuplicateMark | None = None
     delivery: str = ""
     is_declined: bool = False
     result_codec: ValueCodec | None = None
@@ -105,9 +105,9 @@ class CallIdentity:
         fields = self._common_fields() | self._argument_fields(after)
         if self.message is not None:
             fields |= message_fields(self.message, after.message if after else None)
-        if self.resend is not None:
-            fingerprint = _fields_of(self.resend.fingerprint)
-            fields[_RESEND_FIELD] = {"positions": self.resend.positions, **fingerprint}
+        if self.duplicate_mark is not None:
+            fingerprint = _fields_of(self.duplicate_mark.fingerprint)
+            fields[_RESEND_FIELD] = {"positions": self.duplicate_mark.positions, **fingerprint}
         return fields
 
     def _identity_after_call(self) -> CallIdentity | None:
@@ -219,11 +219,11 @@ class CallIdentity:
         if after is not None and _matches(self.fingerprint, after, client):
             return True
         sent = record.get(_RESEND_FIELD)
-        if sent is None or self.resend is None:
+        if sent is None or self.duplicate_mark is None:
             return False
         # At the same position, another timestamp shows a recreated topic.
-        is_elsewhere = sent["positions"] != round_trip(self.resend.positions, client)
-        return is_elsewhere and _matches(self.resend.fingerprint, sent, client)
+        is_elsewhere = sent["positions"] != round_trip(self.duplicate_mark.positions, client)
+        return is_elsewhere and _matches(self.duplicate_mark.fingerprint, sent, client)
 
 
 def message_fields(mark: MessageMark, after: MessageMark | None) -> dict[str, object]:
