@@ -90,7 +90,7 @@ class Commit:
     layout: Layout | None
 
 
-class _Failure(NamedTuple):
+class _DeliveryError(NamedTuple):
     error: KafkaError
     topic: str | None = None
 
@@ -121,7 +121,7 @@ class TransactionalProducer:
         self.connection_errors: dict[int, str] = {}
         self.is_spent = False
         self._on_wait = on_wait
-        self._delivery_errors: list[_Failure] = []
+        self._delivery_errors: list[_DeliveryError] = []
         self._deliveries: dict[tuple[str, int | None], dict[int, int]] = {}  # offsets by index
         self._known_topics: set[str] = set()
         self.is_in_transaction = False
@@ -187,7 +187,7 @@ class TransactionalProducer:
             # Also after a failed delivery: only a transactional call reports the original cause.
             self._add_receipt(receipts_for(batches, receipt, layout))
         except KafkaException as exc:
-            failures.insert(0, _Failure(exc.args[0]))
+            failures.insert(0, _DeliveryError(exc.args[0]))
         except TimeoutError:
             # Never a refusal: the next term must look for this receipt, and so wait for the
             # coordinator, instead of leaving one more call behind.
@@ -294,7 +294,7 @@ class TransactionalProducer:
                 report = partial(on_delivery, topic, index)
                 produce(topic, message["value"], message["key"], partition, report, headers=headers)
         except KafkaException as exc:
-            self._delivery_errors.append(_Failure(exc.args[0], topic))
+            self._delivery_errors.append(_DeliveryError(exc.args[0], topic))
         except (KeyError, TypeError, ValueError) as exc:  # the document was edited
             raise BatchRefusedError(type(exc).__name__, {topic}) from None
 
@@ -305,7 +305,7 @@ class TransactionalProducer:
             self._deliveries.setdefault((topic, message.partition()), {})[index] = offset
         else:  # without its offset, nothing could prove that it has arrived
             error = error or KafkaError(KafkaError._NO_OFFSET)
-            self._delivery_errors.append(_Failure(error, topic))
+            self._delivery_errors.append(_DeliveryError(error, topic))
 
     def _on_error(self, error: KafkaError) -> None:
         self.connection_errors[error.code()] = error.str()
