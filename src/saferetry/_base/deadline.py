@@ -61,12 +61,12 @@ class ShareSource(Protocol):
 
     explanation: str
 
-    def take(self, units: int, held: Share | None = None) -> float | None:
+    def take(self, units: int, earlier: Share | None = None) -> float | None:
         """Return the seconds from now for these units, or None if it limits nothing any more.
 
         Args:
-            units: their number, including those that are held.
-            held: what the same call has taken before.
+            units: their number, including those of the earlier share.
+            earlier: what the same call has taken before.
         """
 
     def count_as_lost(self, share: Share) -> None:

@@ -73,7 +73,7 @@ class PollSettings(_PollShares):
         super().__init__(interval_ms / 1000, settings.max_poll_records or 1)
         self._losses = _Losses()
 
-    def take(self, units: int, held: Share | None = None) -> float:
+    def take(self, units: int, earlier: Share | None = None) -> float:
         """Return the seconds from now for this many units."""
         now = clock.monotonic()
         seconds = self.seconds_for(units)
@@ -81,7 +81,7 @@ class PollSettings(_PollShares):
             left = self._usable - self._losses.seconds
             # A write that is not sent is better than one that is stopped halfway.
             seconds = min(seconds, left) if left >= _SMALLEST_PART * seconds else 0.0
-        return seconds if held is None else held.taken + seconds - now
+        return seconds if earlier is None else earlier.taken + seconds - now
 
     def count_as_lost(self, share: Share) -> None:
         """Deduct the time of a failed call. Concurrent tasks lose the same time only once."""
@@ -131,15 +131,17 @@ class CurrentPoll(_PollShares):
             self._pending = max(0, self._pending - 1)
             return self._share_of_rest(1, self._clock() - self._polled_at)
 
-    def take(self, units: int, held: Share | None = None) -> float | None:
+    def take(self, units: int, earlier: Share | None = None) -> float | None:
         """Return the seconds from now for this many units, or None if the loop has ended."""
         with self._lock:
             if self._polled_at is None:
                 return None
             had_pending = self._pending > 0
-            self._pending = max(0, self._pending - units + (0 if held is None else held.units))
+            self._pending = max(
+                0, self._pending - units + (0 if earlier is None else earlier.units)
+            )
             elapsed = self._clock() - self._polled_at
-            if elapsed <= self.interval or held is not None:
+            if elapsed <= self.interval or earlier is not None:
                 return self._share_of_rest(units, elapsed)
             # No poll came in time, so the loop may have ended. Its thread must remain usable.
             return self.seconds_for(units) if had_pending else None
