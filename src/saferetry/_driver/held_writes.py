@@ -45,8 +45,8 @@ _examined: set[str] = set()  # the methods that have been patched, or reported a
 _log = logging.getLogger("saferetry")
 
 
-class WriteHolder:
-    """A handler's transaction that can hold writes back.
+class WriteBuffer:
+    """A handler's transaction that can buffer writes.
 
     Attributes:
         session: the session that the handler's operations join.
@@ -54,20 +54,20 @@ class WriteHolder:
 
     session: AnySession
 
-    def can_hold(self, collection: AnyCollection) -> bool:
-        """Return whether a write of the running code to this collection may be held."""
+    def can_buffer(self, collection: AnyCollection) -> bool:
+        """Return whether a write of the running code to this collection may be buffered."""
         raise NotImplementedError
 
-    def hold(self, write: HeldWrite) -> bool:
+    def buffer_write(self, write: BufferedWrite) -> bool:
         """Give a write a private copy of its statement and keep it, or else return False."""
         raise NotImplementedError
 
     def settle(self) -> None:
-        """Send the held writes without an `await`, or else abort the attempt."""
+        """Send the buffered writes without an `await`, or else abort the attempt."""
         raise NotImplementedError
 
-    def stop_holding(self) -> None:
-        """Settle and hold no more, because the handler is about to act outside the transaction."""
+    def stop_buffering(self) -> None:
+        """Settle and buffer no more, because the handler is to act outside the transaction."""
         raise NotImplementedError
 
     def abandon(self, reason: str) -> None:
@@ -76,7 +76,7 @@ class WriteHolder:
 
 
 @dataclass(slots=True)
-class HeldWrite:
+class BufferedWrite:
     """One call of `insert_one`, `update_one`, `replace_one` or `delete_one`.
 
     Attributes:
@@ -91,7 +91,7 @@ class HeldWrite:
     method: _Method
     op_type: int
     statement: Document
-    result: weakref.ref[HeldResult] | None = None
+    result: weakref.ref[BufferedResult] | None = None
 
     def send_alone(self, session: AnySession) -> Any:
         """Send an update or a delete and return its result, or an awaitable of it."""
@@ -103,7 +103,7 @@ class HeldWrite:
         return self.method(self.collection, *documents, session=session, **options)
 
 
-def send_together(writes: Sequence[HeldWrite], session: AnySession) -> Any:
+def send_together(writes: Sequence[BufferedWrite], session: AnySession) -> Any:
     """Send writes to one collection as an ordered bulk write; async returns an awaitable."""
     collection: Any = writes[0].collection
     bulk_class: Any = _AsyncBulk if isinstance(collection, AsyncCollection) else _Bulk
@@ -116,14 +116,14 @@ def _forwarded(name: str) -> Any:
     return property(lambda result: getattr(result._real_result(), name))
 
 
-class HeldResult:
-    """Stands for the result of a held write. Reading it sends the write."""
+class BufferedResult:
+    """Stands for the result of a buffered write. Reading it sends the write."""
 
     acknowledged: Any = True  # as every write in a transaction is
     raw_result = _forwarded("raw_result")
 
-    def __init__(self, holder: WriteHolder) -> None:
-        self._holder: WriteHolder | None = holder
+    def __init__(self, buffer: WriteBuffer) -> None:
+        self._buffer: WriteBuffer | None = buffer
         self._result: object = None
 
     def __repr__(self) -> str:
@@ -135,11 +135,11 @@ class HeldResult:
     def resolve(self, result: object) -> None:
         """Take the content of the driver's result."""
         self._result = result
-        self._holder = None
+        self._buffer = None
 
     def _real_result(self) -> object:
-        if (holder := self._holder) is not None:
-            holder.settle()
+        if (buffer := self._buffer) is not None:
+            buffer.settle()
         if self._result is None:
             raise TransactionUsageError(
                 "this write has no result, because its batch was rolled back before it was sent: "
@@ -148,18 +148,18 @@ class HeldResult:
         return self._result
 
 
-class _HeldUpdateResult(HeldResult, UpdateResult):
+class _BufferedUpdateResult(BufferedResult, UpdateResult):
     matched_count = _forwarded("matched_count")
     modified_count = _forwarded("modified_count")
     upserted_id = _forwarded("upserted_id")
     did_upsert = _forwarded("did_upsert")
 
 
-class _HeldDeleteResult(HeldResult, DeleteResult):
+class _BufferedDeleteResult(BufferedResult, DeleteResult):
     deleted_count = _forwarded("deleted_count")
 
 
-# Each function takes the arguments with which its method can be held, under the driver's names.
+# Each function takes the arguments with which its method can be buffered, under the driver's names.
 
 
 def _insert_one(document: _Statement) -> _Statement:
@@ -225,7 +225,7 @@ _METHODS: dict[str, tuple[int, Callable[..., _Statement]]] = {
 def install_holding() -> None:
     """Patch the collections' methods, except any that is patched already.
 
-    Holding a write would skip what another library has added to its method.
+    Buffering a write would skip what another library has added to its method.
     """
     left_out: list[str] = []
     with _install_lock:
@@ -252,9 +252,9 @@ def _is_own_method(method: object, owner: type) -> bool:
 
 def _patched(method: _Method) -> _Method:
     def write(self: AnyCollection, *args: Any, **kwargs: Any) -> object:
-        holder = current_transaction.get()
-        if isinstance(holder, WriteHolder) and sync_session._SESSION.get() is None:
-            result = _offer(holder, self, method, args, **kwargs)
+        buffer = current_transaction.get()
+        if isinstance(buffer, WriteBuffer) and sync_session._SESSION.get() is None:
+            result = _offer(buffer, self, method, args, **kwargs)
             if result is not None:
                 return result
         return method(self, *args, **kwargs)
@@ -264,28 +264,28 @@ def _patched(method: _Method) -> _Method:
 
 def _patched_async(method: _Method) -> _Method:
     async def write(self: AnyCollection, *args: Any, **kwargs: Any) -> object:
-        holder = current_transaction.get()
-        if isinstance(holder, WriteHolder) and async_session._SESSION.get() is None:
-            result = _offer(holder, self, method, args, **kwargs)
+        buffer = current_transaction.get()
+        if isinstance(buffer, WriteBuffer) and async_session._SESSION.get() is None:
+            result = _offer(buffer, self, method, args, **kwargs)
             if result is not None:
-                await _let_other_tasks_run(holder)
+                await _let_other_tasks_run(buffer)
                 return result
         return await method(self, *args, **kwargs)
 
     return write
 
 
-async def _let_other_tasks_run(holder: WriteHolder) -> None:
+async def _let_other_tasks_run(buffer: WriteBuffer) -> None:
     """Suspend as a write does, so that concurrent tasks resume in the same order."""
     try:
         await asyncio.sleep(0)
     except BaseException:
-        holder.abandon("a held write was cancelled")  # and so must not be committed
+        buffer.abandon("a held write was cancelled")  # and so must not be committed
         raise
 
 
 def _offer(
-    holder: WriteHolder,
+    buffer: WriteBuffer,
     collection: AnyCollection,
     method: _Method,
     args: tuple[object, ...],
@@ -293,29 +293,31 @@ def _offer(
     session: object = None,
     **kwargs: object,
 ) -> object:
-    """Return the result of a write that is now held, or None if the driver must send it."""
-    if not holder.can_hold(collection) or enclosing_timeout() is not None:
+    """Return the result of a write that is now buffered, or None if the driver must send it."""
+    if not buffer.can_buffer(collection) or enclosing_timeout() is not None:
         return None
     op_type, statement_of = _METHODS[method.__name__]
     try:
         statement = statement_of(*args, **kwargs)
-        if session is not None and not _joins(session, holder):
+        if session is not None and not _joins(session, buffer):
             return None
     except Exception:  # noqa: BLE001 - the driver accepts the call, or raises its own error
         return None
-    write = HeldWrite(collection, method, op_type, statement)
-    result: InsertOneResult | HeldResult
+    write = BufferedWrite(collection, method, op_type, statement)
+    result: InsertOneResult | BufferedResult
     if op_type == _INSERT:
         result = InsertOneResult(statement["_id"], acknowledged=True)
     else:
-        result = _HeldUpdateResult(holder) if op_type == _UPDATE else _HeldDeleteResult(holder)
+        result = (
+            _BufferedUpdateResult(buffer) if op_type == _UPDATE else _BufferedDeleteResult(buffer)
+        )
         write.result = weakref.ref(result)
-    return result if holder.hold(write) else None
+    return result if buffer.buffer_write(write) else None
 
 
-def _joins(session: object, holder: WriteHolder) -> bool:
-    """Return whether a session of the application's is only a handle for the holder's."""
-    if not isinstance(session, ExplicitSession) or session.client is not holder.session.client:
+def _joins(session: object, buffer: WriteBuffer) -> bool:
+    """Return whether a session of the application's is only a handle for the buffer's."""
+    if not isinstance(session, ExplicitSession) or session.client is not buffer.session.client:
         return False
     joined: object = session.transaction_to_join()
-    return joined is holder and not session.in_transaction
+    return joined is buffer and not session.in_transaction

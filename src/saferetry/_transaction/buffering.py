@@ -1,4 +1,4 @@
-"""A transaction that holds single-document writes back, and sends them as ordered bulk writes.
+"""A transaction that buffers single-document writes, and sends them as ordered bulk writes.
 
 The handler continues as if each write had succeeded. Once the server has accepted them all, its run
 is the same as without buffering. In any other case the attempt is worthless, and never commits.
@@ -22,7 +22,7 @@ from saferetry._base import clock
 from saferetry._base.steps import Steps, current_caller, run
 from saferetry._driver.backend import is_async
 from saferetry._driver.binding import run_outside_transaction
-from saferetry._driver.held_writes import HeldWrite, WriteHolder, send_together
+from saferetry._driver.held_writes import BufferedWrite, WriteBuffer, send_together
 from saferetry._driver.operation import TRANSACTION_ENDS, Operation
 from saferetry._driver.types import AnyClient, AnyCollection, AnySession
 from saferetry._retry.retry_log import CallLabel
@@ -45,14 +45,14 @@ _SIMILAR_TIME = 1.5  # up to this multiple of the quickest flush, the size has h
 
 
 class BufferingAbandonedError(InvalidOperation):
-    """Names, in an event, that the handler did what its held writes could not wait for."""
+    """Names, in an event, that the handler did what its buffered writes could not wait for."""
 
 
 class RoundTrip(Enum):
     """Why a command was sent.
 
     Attributes:
-        STATEMENT: the operation cannot be held, or the held writes had to precede one.
+        STATEMENT: the operation cannot be buffered, or the buffered writes had to precede one.
         RESULT: the handler has read or kept a write's result.
         KIND: the write is of another kind than the one before it in its collection.
         BULK: the buffer was full, or the handler had ended.
@@ -65,11 +65,11 @@ class RoundTrip(Enum):
 
 
 class FlushLimit:
-    """How many writes a partition may hold: as many as the server executes promptly.
+    """How many writes a partition may buffer: as many as the server executes promptly.
 
     A batch ends when it has taken too long, but only between two messages. One bulk write of many
     slow updates would keep its locks for as long as it takes, and could outlast every timeout.
-    But holding fewer gains nothing if the smallest bulk write is just as slow.
+    But buffering fewer gains nothing if the smallest bulk write is just as slow.
     """
 
     def __init__(self) -> None:
@@ -87,12 +87,12 @@ class FlushLimit:
             self.writes = min(2 * self.writes, _MAX_WRITES)
 
 
-class BufferingTransaction(ServerTransaction, WriteHolder):
-    """Holds the writes that `buffering` makes outside any savepoint. Thread-safe.
+class BufferingTransaction(ServerTransaction, WriteBuffer):
+    """Buffers the writes that `buffering` makes outside any savepoint. Thread-safe.
 
     Attributes:
         unconfirmed: how many writes have returned to the handler that the server has not accepted.
-        operations: how many operations have been held or executed, without the held ones' bulks.
+        operations: how many operations have been buffered or executed, not counting flushes.
         round_trips: how many commands they have taken, with those bulks, by their cause.
     """
 
@@ -109,15 +109,15 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
         self.operations = 0
         self.round_trips = Counter[RoundTrip]()
         self._limit = limit
-        self._held: dict[str, list[HeldWrite]] = {}  # by namespace
-        self._held_bytes = 0
-        self._allowance = 0  # how many more writes may be held
+        self._buffered: dict[str, list[BufferedWrite]] = {}  # by namespace
+        self._buffered_bytes = 0
+        self._allowance = 0  # how many more writes may be buffered
         self._scopes: frozenset[object] = frozenset()  # the handler's own
         self._flush_lock = TicketLock(client)
-        self._flusher: object = None  # the thread or task that is sending held writes
+        self._flusher: object = None  # the thread or task that is sending buffered writes
 
     def buffering(self, call: Callable[[], Any]) -> Steps[Any]:
-        """Call the handler, and send what is still held when it returns or fails."""
+        """Call the handler, and send what is still buffered when it returns or fails."""
         self._scopes = active_scopes.get()
         self._allowance = _MAX_TOTAL_WRITES
         try:
@@ -128,9 +128,9 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
         yield from self._flush_last()
         return result
 
-    # Holding
+    # Buffering
 
-    def can_hold(self, collection: AnyCollection) -> bool:
+    def can_buffer(self, collection: AnyCollection) -> bool:
         """Return whether a write would be sent at once, and undone only with the whole attempt."""
         return (
             self._allowance > 0
@@ -142,7 +142,7 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
             and super().session_for(self._client) is not None
         )
 
-    def hold(self, write: HeldWrite) -> bool:
+    def buffer_write(self, write: BufferedWrite) -> bool:
         """Give a write a private copy of its statement and keep it, or else return False."""
         try:
             copy = encoded(write.statement, write.collection.codec_options)
@@ -153,18 +153,18 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
         with self._scope_lock:  # under which savepoints begin
             if not self._allowance or self.inner_savepoints or self.nested_calls:
                 return False
-            if self._held_bytes + size > _MAX_BYTES:
+            if self._buffered_bytes + size > _MAX_BYTES:
                 return False
             self.unconfirmed += 1
             self.operations += 1
             self._allowance -= 1
-            self._held_bytes += size
-            self._held.setdefault(write.collection.full_name, []).append(write)
+            self._buffered_bytes += size
+            self._buffered.setdefault(write.collection.full_name, []).append(write)
         self._stray_tasks.on_write()
         return True
 
     def settle(self) -> None:
-        """Send the held writes without an `await`, or else abort the attempt.
+        """Send the buffered writes without an `await`, or else abort the attempt.
 
         Raises:
             AttemptAborted: they were rejected, or the client is async.
@@ -182,8 +182,8 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
             self.lifecycle.interrupt_if_doomed()
             raise AttemptAborted  # again, because the handler would go on from a false premise
 
-    def stop_holding(self) -> None:
-        """Settle and hold no more, so that no effect is premature or has to be repeated."""
+    def stop_buffering(self) -> None:
+        """Settle and buffer no more, so that no effect is premature or has to be repeated."""
         with self._scope_lock:
             self._allowance = 0
         self._settle(RoundTrip.STATEMENT)
@@ -194,11 +194,11 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
             self.unconfirmed += 1  # for good, even if another task is sending the write
         self.lifecycle.doom(BufferingAbandonedError(reason), retry=True)
 
-    # What held writes change for the rest of the transaction
+    # What buffered writes change for the rest of the transaction
 
     @property
     def sent_write(self) -> bool:
-        """Whether a write is held, staged or was sent."""
+        """Whether a write is buffered, staged or was sent."""
         return self.unconfirmed > 0 or super().sent_write
 
     def write_count(self, scope: object) -> int:
@@ -206,17 +206,17 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
         return super().write_count(scope) + (self.unconfirmed if scope in self._scopes else 0)
 
     def session_for(self, client: AnyClient) -> AnySession | None:
-        """Stop holding before another client does what no rollback undoes."""
+        """Stop buffering before another client does what no rollback undoes."""
         if client is not self._client and super().session_for(self._client) is not None:
-            self.stop_holding()
+            self.stop_buffering()
         return super().session_for(client)
 
     def is_reserved(self) -> bool:
-        """Let held writes pass an open inner transaction, since they were made before it."""
+        """Let buffered writes pass an open inner transaction, since they were made before it."""
         return self._flusher != current_caller() and super().is_reserved()
 
     def execute(self, operation: Operation) -> Steps[Any]:
-        """Run an operation as a statement, after the held writes."""
+        """Run an operation as a statement, after the buffered writes."""
         if operation.name not in TRANSACTION_ENDS and not operation.is_part_of_bulk:
             if self._flusher != current_caller():
                 self.operations += 1
@@ -227,10 +227,10 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
         return (yield from super().execute(operation))
 
     def abort(self, *, succeeded: bool = False) -> Steps[None]:
-        """Drop the held writes, and roll back."""
+        """Drop the buffered writes, and roll back."""
         with self._scope_lock:
             self._allowance = 0
-            self._held = {}
+            self._buffered = {}
         yield from super().abort(succeeded=succeeded)
 
     # Sending
@@ -249,27 +249,27 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
         yield from self._flush(RoundTrip.BULK)
 
     def _flush(self, cause: RoundTrip) -> Steps[None]:
-        """Send the held writes, or wait for whoever is sending them."""
+        """Send the buffered writes, or wait for whoever is sending them."""
         self._flush_lock.release_stale()
         ticket = self._flush_lock.take_ticket()
         try:
             yield from self._flush_lock.wait(ticket)
             if self.unconfirmed and self.lifecycle.state is State.ACTIVE:
-                yield lambda: run_outside_transaction(self._send_held(cause), self._client)
+                yield lambda: run_outside_transaction(self._send_buffered(cause), self._client)
         finally:
             self._flush_lock.release(ticket)
 
-    def _send_held(self, cause: RoundTrip) -> Steps[None]:
-        """Send all held writes. An error dooms the attempt, and never reaches the handler."""
+    def _send_buffered(self, cause: RoundTrip) -> Steps[None]:
+        """Send all buffered writes. An error dooms the attempt, and never reaches the handler."""
         started_at = clock.monotonic()
         count = 0
         token = active_scopes.set(self._scopes)  # the caller may be in a savepoint
         try:
             self._flusher = current_caller()
             with self._scope_lock:
-                held, self._held, self._held_bytes = self._held, {}, 0
-            count = sum(map(len, held.values()))
-            for writes in held.values():
+                buffered, self._buffered, self._buffered_bytes = self._buffered, {}, 0
+            count = sum(map(len, buffered.values()))
+            for writes in buffered.values():
                 yield from self._send_in_order(writes, cause)
             with self._scope_lock:
                 self.unconfirmed -= count
@@ -283,9 +283,9 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
             active_scopes.reset(token)
             self._limit.on_flush(count, clock.monotonic() - started_at)
 
-    def _send_in_order(self, writes: Sequence[HeldWrite], cause: RoundTrip) -> Steps[None]:
+    def _send_in_order(self, writes: Sequence[BufferedWrite], cause: RoundTrip) -> Steps[None]:
         """Send the writes to one collection, in as few bulk writes as possible."""
-        together: list[HeldWrite] = []
+        together: list[BufferedWrite] = []
         for write in writes:
             result = None if write.result is None else write.result()
             if result is None:
@@ -299,7 +299,7 @@ class BufferingTransaction(ServerTransaction, WriteHolder):
         if together:
             yield from self._send_together(together, cause)
 
-    def _send_together(self, writes: Sequence[HeldWrite], cause: RoundTrip) -> Steps[None]:
+    def _send_together(self, writes: Sequence[BufferedWrite], cause: RoundTrip) -> Steps[None]:
         """Send one ordered bulk write, which takes a command for each run of one kind."""
         self.round_trips[cause] += 1
         self.round_trips[RoundTrip.KIND] += sum(a.op_type != b.op_type for a, b in pairwise(writes))

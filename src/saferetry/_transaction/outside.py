@@ -18,7 +18,7 @@ from pymongo.errors import ClientBulkWriteException, PyMongoError
 from saferetry._base import clock
 from saferetry._base.error_codes import Code
 from saferetry._driver.binding import current_transaction
-from saferetry._driver.held_writes import WriteHolder
+from saferetry._driver.held_writes import WriteBuffer
 from saferetry._driver.operation import Operation
 from saferetry._driver.outside import left_transactions, targets_of, watch_outside_writes
 from saferetry._transaction.base import Transaction
@@ -60,8 +60,8 @@ class _Block(AbstractContextManager[None]):
 
     def __enter__(self) -> None:
         transaction = current_transaction.get()
-        if isinstance(transaction, WriteHolder):
-            transaction.stop_holding()
+        if isinstance(transaction, WriteBuffer):
+            transaction.stop_buffering()
         left = (*left_transactions.get(), transaction)
         running = tuple(each for each in left if each is not None and not each.has_ended)
         self._left_token = left_transactions.set(running)
