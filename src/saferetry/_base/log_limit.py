@@ -1,4 +1,4 @@
-"""Keeps an outage that affects thousands of calls from logging a warning for each of them."""
+"""Keeps a problem that lasts long, or that affects thousands of calls, from flooding the log."""
 
 from __future__ import annotations
 
@@ -9,6 +9,22 @@ from saferetry._base import clock
 
 MAX_WARNINGS = 10  # in each period
 _PERIOD = 30.0  # seconds
+
+
+class Throttle:
+    """Admits one warning in an interval of seconds. A race between threads can admit two."""
+
+    def __init__(self, interval: float) -> None:
+        self._interval = interval
+        self._admitted_at = -math.inf
+
+    def admit(self) -> bool:
+        """Return whether to warn now, and if so, begin the next interval."""
+        now = clock.monotonic()
+        if now - self._admitted_at <= self._interval:
+            return False
+        self._admitted_at = now
+        return True
 
 
 class WarningLimit:

@@ -11,6 +11,7 @@ from typing import cast
 from confluent_kafka import KafkaError
 
 from saferetry._base import clock
+from saferetry._base.log_limit import Throttle
 from saferetry._base.logins import Rejections, add_rejection
 from saferetry._kafka.clients import with_callback
 
@@ -58,7 +59,7 @@ class KafkaLogins:
         self._app = app
         self._is_accepted = is_accepted
         self._next_probe = -math.inf
-        self._next_warning = -math.inf
+        self._warnings = Throttle(_WARNING_INTERVAL)
         self._was_accepted = False
         self._rejections: Rejections | None = None
         self._token_failed_at = -math.inf
@@ -84,8 +85,7 @@ class KafkaLogins:
         if not self._was_accepted:
             return [series]
         self._rejections = None
-        if clock.monotonic() >= self._next_warning:
-            self._next_warning = clock.monotonic() + _WARNING_INTERVAL
+        if self._warnings.admit():
             _log.warning("%s goes on, as another broker accepts it: %s", self._app, series.cause)
         return []
 

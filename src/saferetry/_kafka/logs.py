@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
-import math
+from collections import defaultdict
 
-from saferetry._base import clock
+from saferetry._base.log_limit import Throttle
 
 _INTERVAL = 60.0  # seconds
 
@@ -15,18 +15,14 @@ class _RepeatFilter(logging.Filter):
 
     def __init__(self) -> None:
         super().__init__()
-        self._passed_at: dict[object, float] = {}
+        self._throttles = defaultdict[object, Throttle](lambda: Throttle(_INTERVAL))
 
     def filter(self, record: logging.LogRecord) -> bool:
         if record.levelno <= logging.DEBUG or not isinstance(record.args, tuple):
             return True
         # confluent-kafka passes the kind first, such as FAIL, and then the client and the text.
         kind = (record.levelno, str(record.args[0] if record.args else record.msg))
-        now = clock.monotonic()
-        if now - self._passed_at.get(kind, -math.inf) < _INTERVAL:
-            return False
-        self._passed_at[kind] = now
-        return True
+        return self._throttles[kind].admit()
 
 
 librdkafka_log = logging.getLogger("librdkafka")

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from saferetry._base import clock
 from saferetry._base.error_codes import error_name
-from saferetry._base.log_limit import OVERDUE_CALLS
+from saferetry._base.log_limit import OVERDUE_CALLS, Throttle
 
 _WARN_AFTER = 5.0  # seconds
 _WARNING_INTERVAL = 30.0  # seconds
@@ -38,7 +38,7 @@ class RetryLog:
     label: CallLabel | None = None
     namespace = ""
     _started: float | None = None
-    _warn_after = 0.0
+    _warnings: Throttle  # set together with `_started`, so that a healthy call pays nothing
 
     def describe(self, attempt: int) -> str:
         """Return the details for a log line."""
@@ -60,10 +60,9 @@ class RetryLog:
         """
         if self._started is None:
             self._started = started
-            self._warn_after = _WARN_AFTER
+            self._warnings = Throttle(_WARNING_INTERVAL)
         seconds = clock.monotonic() - self._started
-        if seconds >= self._warn_after:
-            self._warn_after = seconds + _WARNING_INTERVAL
+        if seconds >= _WARN_AFTER and self._warnings.admit():
             level, remark = OVERDUE_CALLS.admit()
             message = "still retrying after %.0f s: %s (%s)" + remark
             _log.log(level, message, seconds, error_name(exc), self.describe(attempt))

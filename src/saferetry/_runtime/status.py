@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from saferetry import events
 from saferetry._base import clock
+from saferetry._base.log_limit import Throttle
 from saferetry._base.unlogged import unlogged
 
 _WARNING_INTERVAL = 60.0  # seconds between the warnings about one problem, so that it floods no log
@@ -73,7 +74,7 @@ class _Problem:
     since: float
     unready_at: float
     dead_at: float
-    warn_at: float
+    warnings: Throttle
     is_logged: bool = False
 
 
@@ -125,13 +126,13 @@ class StatusReporter:
             fatal_after: Seconds after which the app is no longer live.
         """
         now = clock.monotonic()
+        warnings = Throttle(_WARNING_INTERVAL)
         new = _Problem(
-            reason, now, unready_at=now + grace, dead_at=now + fatal_after, warn_at=now + grace
+            reason, now, unready_at=now + grace, dead_at=now + fatal_after, warnings=warnings
         )
         problem = self._problems.setdefault(subject, new)
         problem.reason = reason
-        if now >= problem.warn_at:
-            problem.warn_at = now + _WARNING_INTERVAL
+        if now >= problem.unready_at and problem.warnings.admit():
             problem.is_logged = True
             if self._root._unready_since is None:
                 self._root._unready_since = problem.since

@@ -14,6 +14,7 @@ from saferetry import events
 from saferetry._base import backoff, clock
 from saferetry._base.error_codes import Fault, classify, error_name, infrastructure_cause
 from saferetry._base.error_details import exc_info_of, format_for_log, with_reason
+from saferetry._base.log_limit import Throttle
 from saferetry._base.logins import Rejections, add_failure, is_atlas_refusal
 from saferetry._base.unlogged import unlogged
 from saferetry._consumer.offsets.store import OffsetMovedError, OffsetStore
@@ -49,7 +50,7 @@ class Pause:
     def __init__(self) -> None:
         self._until = 0.0
         self._count = 0
-        self._warned_at = -math.inf
+        self._warnings = Throttle(_PAUSE_WARNING_INTERVAL)
         self._is_reported = False
 
     @property
@@ -71,10 +72,8 @@ class Pause:
 
     def take_warning(self) -> bool:
         """Return whether to report this pause, which is true at most once a minute."""
-        now = clock.monotonic()
-        if now - self._warned_at <= _PAUSE_WARNING_INTERVAL:
+        if not self._warnings.admit():
             return False
-        self._warned_at = now
         self._is_reported = True
         return True
 
