@@ -45,7 +45,7 @@ from saferetry._transaction.replay.observation import (
     observe_reply,
 )
 from saferetry._transaction.replay.order import DEFINED, Order, order_of
-from saferetry._transaction.replay.search import Position, Writes
+from saferetry._transaction.replay.search import WriteIndex, Writes
 from saferetry._transaction.replay.snapshots import (
     pin_id,
     pin_upserted_id,
@@ -310,7 +310,7 @@ class StatementLog:
                 return None  # such as the creation of a collection with a validator
             for index, write in enumerate(operations):
                 if write.namespace in namespaces:
-                    writes[Position(number, index)] = (write, sent.codec_options)
+                    writes[WriteIndex(number, index)] = (write, sent.codec_options)
         return writes
 
     def try_out(self, operation: Operation, chunk: Mapping[int, Sequence[int]]) -> Steps[bool]:

@@ -44,14 +44,14 @@ _ID_INDEX = UniqueIndex(("_id",))
 Indexes: TypeAlias = Mapping[Namespace, Sequence[UniqueIndex]]  # that of `_id` comes first
 
 
-class Position(NamedTuple):
+class WriteIndex(NamedTuple):
     """Where a write is: its statement's index in the log, and its own in that statement."""
 
     statement: int
     write: int
 
 
-Writes: TypeAlias = Mapping[Position, tuple[WriteOperation, CodecOptions[Document]]]
+Writes: TypeAlias = Mapping[WriteIndex, tuple[WriteOperation, CodecOptions[Document]]]
 
 
 class RejectionSearch:
@@ -123,7 +123,7 @@ def unique_indexes(client: AnyClient, namespaces: Iterable[Namespace]) -> Steps[
     return indexes
 
 
-def _groups(keys: Mapping[Position, Iterable[Hashable]]) -> Iterator[list[Position]]:
+def _groups(keys: Mapping[WriteIndex, Iterable[Hashable]]) -> Iterator[list[WriteIndex]]:
     """Yield the writes that are connected by common keys, each group in its order."""
     writes_by_key = defaultdict(list)
     for position in keys:
