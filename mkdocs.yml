@@ -54,6 +54,7 @@ nav:
           - Changelog: changes.md
   - For contributors:
       - contributing/architecture.md
+      - contributing/glossary.md
       - contributing/design.md
       - contributing/stored-formats.md
       - contributing/relay.md
