@@ -199,7 +199,7 @@ def test_a_release_that_times_out_is_completed_before_anything_is_sent(
     assert publisher.received() == VALUES * 2
 
 
-def test_a_release_in_a_replaced_log_that_times_out_keeps_the_order(publisher, monkeypatch):
+def test_a_release_in_a_replaced_log_that_times_out_keeps_the_order(open_shop, monkeypatch):
     def release_without_reply(*args):
         yield from release(*args)
         monkeypatch.setattr(PendingMessages, "release", release)
@@ -207,13 +207,20 @@ def test_a_release_in_a_replaced_log_that_times_out_keeps_the_order(publisher, m
 
     release = PendingMessages.release
     monkeypatch.setattr(PendingMessages, "release", release_without_reply)
+    shorten_backoff(monkeypatch, 0.1, "RELAY")
+    publisher = Publisher(open_shop(partitions=2))
     started(publisher)
-    publisher.publish(["old"], key="k")
-    publisher.outbox.update_many({}, {"$set": {"held": {"partition": 0, "first": 8, "last": 8}}})
-    publisher.publish(["new"], key="k")
+    keys = "da"  # for the partitions 0 and 1
+    for partition, key in enumerate(keys):
+        publisher.publish([f"{key} old"], key=key)
+        held = {"partition": partition, "first": 8, "last": 8}
+        publisher.outbox.update_one({"key": key.encode()}, {"$set": {"held": held}})
+        publisher.publish([f"{key} new"], key=key)
     with publisher.relay(**QUICK_STOP):
         publisher.wait_until_sent()
-    assert publisher.received() == ["new", "old", "new"]
+    received = publisher.received()
+    for key in keys:
+        assert [each[2:] for each in received if each[0] == key] == ["new", "old", "new"]
 
 
 @pytest.fixture

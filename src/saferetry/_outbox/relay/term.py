@@ -47,6 +47,7 @@ from saferetry._outbox.relay.producer import (
     TransactionalProducer,
 )
 from saferetry._outbox.relay.proof import Proof
+from saferetry._outbox.relay.spans import Span
 from saferetry._outbox.store import COLLECTION
 from saferetry._runtime.blocking import StepRunner
 from saferetry._values.serialization import VERBATIM_CODEC
@@ -95,10 +96,9 @@ class Term:
         self.proof.inherit(handover.doubted, handover.releasing)
         if batch is None:
             return
-        # A release begins only after the batch is finished. What is left then must be sent again.
-        if commit and handover.releasing is None:
-            self._finish_inherited(batch, commit, left)
-        elif not commit and (left or self._may_have_undone_held(batch)):
+        if commit:
+            self._finish_inherited(batch, commit, left, handover.releasing)
+        elif left or self._may_have_undone_held(batch):
             self.proof.doubt(batch.topics)
         self._forget_batch()
 
@@ -160,7 +160,11 @@ class Term:
             self.run_steps(self.pending.take_charge(ids, given_up))
 
     def _finish_inherited(
-        self, batch: Batch, commit: Commit, left: Mapping[ObjectId, Leftover]
+        self,
+        batch: Batch,
+        commit: Commit,
+        left: Mapping[ObjectId, Leftover],
+        releasing: Span | None,
     ) -> None:
         """Do what is left of a committed batch. A predecessor's write may still be doing so too."""
         if commit.layout is None:
@@ -171,6 +175,16 @@ class Term:
             span: [index for index in indexes if batch.ids[index] in unheld]
             for span, indexes in commit.layout.items()
         }
+        if releasing is not None:
+            # A release begins after the batch's deletes and holds, so an unheld message has been
+            # released, and must be sent again. A span that is still held may need a release too.
+            held = left.keys() - unheld
+            layout = {
+                span: []
+                for span, indexes in commit.layout.items()
+                if span.place != releasing.place
+                and any(batch.ids[each] in held for each in indexes)
+            }
         self.proof.finish(batch, layout, is_inherited=True)
 
     def _may_have_undone_held(self, batch: Batch) -> bool:
