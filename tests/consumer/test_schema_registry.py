@@ -207,6 +207,19 @@ def test_a_typed_dict_that_validation_changes_arrives_as_validated():
     ]
 
 
+class State(enum.StrEnum):
+    PAID = "paid"
+
+
+class Settled(TypedDict):
+    state: Annotated[str, pydantic.AfterValidator(State)]
+
+
+def test_a_conversion_counts_even_if_its_result_equals_the_given_value():
+    [settled] = received(Pair | Settled, json.loads, {"state": "paid"})
+    assert settled["state"] is State.PAID
+
+
 class Parcelled(TypedDict):
     pair: Pair
 

@@ -104,7 +104,9 @@ def _is_part_of(validated: Any, given: Any) -> bool:
         return all(key in given and _is_part_of(validated[key], given[key]) for key in validated)
     if type(validated) in (list, tuple) and isinstance(given, list | tuple):
         return len(validated) == len(given) and all(map(_is_part_of, validated, given))
-    return validated is given or (validated == given) is True
+    # An enum can equal its value. JSON does not tell a whole number from a float.
+    is_same_type = type(validated) is type(given) or (type(validated), type(given)) == (float, int)
+    return validated is given or (is_same_type and (validated == given) is True)
 
 
 def _has_dict(value: object) -> bool:
