@@ -14,6 +14,7 @@ import pytest
 from google.type.money_pb2 import Money
 
 from saferetry import App, Message
+from saferetry._values.copying import DeepCopier
 from saferetry.testing import MockClient, make_message
 from tests.idempotency.test_decoded_payloads import MESSAGES, Envelope, part_of
 from tests.support.driving import done
@@ -397,3 +398,22 @@ def test_a_dict_with_a_messages_keys_as_attributes_is_still_a_message():
     for offset in (0, 0, 1):
         handle(Attributes(topic="t", partition=0, offset=offset, key=None, value=1, timestamp=1))
     assert runs == [0, 1]
+
+
+class Linked(Attributes):
+    """Has a lock, which its own rules replace while they fill an empty object."""
+
+    def __getstate__(self):
+        return {"has_lock": True}
+
+    def __setstate__(self, _state):
+        object.__setattr__(self, "lock", threading.Lock())
+
+
+def test_own_rules_keep_the_members_of_an_attribute_dict_referring_to_it():
+    root = Linked()
+    root.__setstate__({})
+    root["children"] = [{"parent": root}]
+    clone = DeepCopier({}).copy(root)
+    assert clone is not root
+    assert clone["children"][0]["parent"] is clone

@@ -95,11 +95,12 @@ class DeepCopier:
         except Exception:  # noqa: BLE001 - its own rules may replace a member such as a lock
             while len(self._memo) > size:  # these copies may be incomplete
                 self._memo.popitem()
-        parts = value.__reduce_ex__(4)
-        # After the constructor, its arguments and the state come iterators of the items.
-        items = (self.copy(list(each or ())) for each in parts[3:])
-        recipe = _Recipe((parts[0], *map(self.copy, parts[1:3]), *items))
-        return self._remember(value, copy.copy(recipe))
+        constructor, arguments, *contents = value.__reduce_ex__(4)
+        # The clone is remembered before it is filled, because its members may refer back to it.
+        clone = self._remember(value, constructor(*self.copy(arguments)))
+        state = map(self.copy, contents[:1])
+        items = (self.copy(list(iterator or ())) for iterator in contents[1:])
+        return copy.copy(_Recipe((lambda: clone, (), *state, *items)))
 
     def _copy_object(self, value: Any) -> object:
         kind: type = type(value)
