@@ -1,40 +1,54 @@
 # What a newcomer runs. Needs Python 3.11 or newer and make; everything else is installed into $(VENV).
-#   make demo          real faults on a real mongod: what PyMongo does, what saferetry does
-#   make test          lint, types, layers, packages and the tests, on MongoDB 8.0; another series: MONGODB=7.0
-#   make test-fast     the tests that need no server, in under a minute
-#   make test-python   those and a few with servers, on Python 3.15 and free-threaded 3.14 from conda-forge
-#   make pytest        the tests alone: PYTEST_ARGS=tests/retry; with another driver: PYMONGO=4.17.0
-#                      with the async twins and slices that `make test` leaves out: MARKS=
-#   make test-slices   short runs of the campaigns, the chaos runs and the driver's suite; needs Java 17 and Maven
-#   make example       the example service's types and tests, against the built wheel
-#   make installers    pip, uv and Poetry each install the wheel, the clone and its git URL into a new project
-#   make compose       the manual's compose files on a real mongod, without Docker; needs Node.js and npm, for mongosh
-#   make alerts        the tests of the example's alert rules; needs Prometheus's promtool: PROMTOOL=its-path
-#   make test-kafka    the Kafka tests on Apache Kafka; needs Java 17 and Maven. Another client: CONFLUENT_KAFKA=2.13.0
-#                      on another broker, also for the chaos runs: KAFKA_VERSION=3.9 or 4.2
-#   make test-upgrade  releases 0.1 to 0.6 beside this one, on Apache Kafka; needs the git history
-#   make compare       its last step: ordinary programs on the last release and on this tree: RELEASE=0.5 SECTIONS=calls
-#   make chaos         consumers under faults on three Kafka brokers: MESSAGES=20000 MODES=batch PROTOCOLS=consumer
-#   make chaos-outbox  topic to MongoDB to topic under faults: MESSAGES=20000 MODES=batch TOPOLOGY=sharded BROKERS=3 ROUNDS=20
-#   make chaos-leaderless relays commit while crashed brokers leave their partitions without a leader: COMMITS=100
-#   make chaos-lag     the same with guarded handlers under lag and rollbacks: ROUNDS=3 MODES=batch TOPOLOGY=sharded
-#   make matrix        the tests, with all twins and slices, on MongoDB 6.0, 7.0, 8.0 and 8.3: VERSIONS="7.0 8.3"
-#   make campaign      random handlers under random faults: SEED=7 RECORDS=4000 NODES=3 MONGODB=8.3 PYMONGO=4.17.0
-#                      on a sharded cluster: TOPOLOGY=sharded; until so many faults were seen: FAULTS=10000
-#   make campaign-long the same until 20,000 faults were seen, on each of VERSIONS and on three members of 8.0
-#   make rollbacks     random cases across lag and rollbacks: ROLLBACKS=100 SEED=7 MONGODB=8.3 TOPOLOGY=sharded or arbiter
-#                      on an earlier release, from the git history: COMMIT=252ef23
-#   make model         resent bulk writes against a model: CASES=300000 SEED=7
-#   make mutants       mutation tests: removing any one safety rule must be detected
-#   make soak          a million calls through one client, checking for leaks: RECORDS=20000
-#   make driver-suite  the driver's own tests with our clients, half an hour: FILES="test/test_bulk.py"
-#   make suites        beanie's own tests with our clients: BEANIE=its-checkout, else git downloads it
-#   make bench         what it costs, as ratios to plain PyMongo; needs Java and Maven
-#   make bench-peers   beside MongoDB's Kafka Connect sink and FastStream, in five minutes: BENCH_ARGS="--scale 0.02"
-#   make bench-chart   draws docs/peers.svg from the results of bench-peers
-#   make docs          the documentation, as a site in .out/site; fails on a broken link
-#   make coverage      the lines and branches that the tests miss, also in .out/coverage/html: PYTEST_ARGS=tests/retry
-#   make constraints   pins the newest versions that pyproject.toml allows, in constraints.txt
+#
+#   Every day:
+#     make test-fast     the tests that need no server, in under a minute
+#     make pytest        the tests alone: PYTEST_ARGS=tests/retry; with another driver: PYMONGO=4.17.0
+#                        with the async twins and slices that `make test` leaves out: MARKS=
+#     make lint          style, types and layers
+#     make format        formats the code, and fixes what ruff can
+#     make test          lint, types, layers, packages and the tests, on MongoDB 8.0; another series: MONGODB=7.0
+#     make docs          the documentation, as a site in .out/site; fails on a broken link
+#     make demo          real faults on a real mongod: what PyMongo does, what saferetry does
+#
+#   Other versions and servers:
+#     make test-kafka    the Kafka tests on Apache Kafka; needs Java 17 and Maven. Another client: CONFLUENT_KAFKA=2.13.0
+#                        on another broker, also for the chaos runs: KAFKA_VERSION=3.9 or 4.2
+#     make test-python   test-fast and a few tests with servers, on Python 3.15 and free-threaded 3.14 from conda-forge
+#     make test-upgrade  releases 0.1 to 0.6 beside this one, on Apache Kafka; needs the git history
+#     make compare       its last step: ordinary programs on the last release and on this tree: RELEASE=0.5 SECTIONS=calls
+#     make matrix        the tests, with all twins and slices, on MongoDB 6.0, 7.0, 8.0 and 8.3: VERSIONS="7.0 8.3"
+#
+#   Random faults and long runs:
+#     make test-slices   short runs of the campaigns, the chaos runs and the driver's suite; needs Java 17 and Maven
+#     make campaign      random handlers under random faults: SEED=7 RECORDS=4000 NODES=3 MONGODB=8.3 PYMONGO=4.17.0
+#                        on a sharded cluster: TOPOLOGY=sharded; until so many faults were seen: FAULTS=10000
+#     make campaign-long the same until 20,000 faults were seen, on each of VERSIONS and on three members of 8.0
+#     make rollbacks     random cases across lag and rollbacks: ROLLBACKS=100 SEED=7 MONGODB=8.3 TOPOLOGY=sharded or arbiter
+#                        on an earlier release, from the git history: COMMIT=252ef23
+#     make model         resent bulk writes against a model: CASES=300000 SEED=7
+#     make chaos         consumers under faults on three Kafka brokers: MESSAGES=20000 MODES=batch PROTOCOLS=consumer
+#     make chaos-outbox  topic to MongoDB to topic under faults: MESSAGES=20000 MODES=batch TOPOLOGY=sharded BROKERS=3 ROUNDS=20
+#     make chaos-leaderless relays commit while crashed brokers leave their partitions without a leader: COMMITS=100
+#     make chaos-lag     the same with guarded handlers under lag and rollbacks: ROUNDS=3 MODES=batch TOPOLOGY=sharded
+#     make soak          a million calls through one client, checking for leaks: RECORDS=20000
+#
+#   The tests' strength, and other projects' tests:
+#     make mutants       mutation tests: removing any one safety rule must be detected
+#     make coverage      the lines and branches that the tests miss, also in .out/coverage/html: PYTEST_ARGS=tests/retry
+#     make driver-suite  the driver's own tests with our clients, half an hour: FILES="test/test_bulk.py"
+#     make suites        beanie's own tests with our clients: BEANIE=its-checkout, else git downloads it
+#
+#   Packaging and examples:
+#     make example       the example service's types and tests, against the built wheel
+#     make installers    pip, uv and Poetry each install the wheel, the clone and its git URL into a new project
+#     make compose       the manual's compose files on a real mongod, without Docker; needs Node.js and npm, for mongosh
+#     make alerts        the tests of the example's alert rules; needs Prometheus's promtool: PROMTOOL=its-path
+#     make constraints   pins the newest versions that pyproject.toml allows, in constraints.txt
+#
+#   Benchmarks:
+#     make bench         what it costs, as ratios to plain PyMongo; needs Java and Maven
+#     make bench-peers   beside MongoDB's Kafka Connect sink and FastStream, in five minutes: BENCH_ARGS="--scale 0.02"
+#     make bench-chart   draws docs/peers.svg from the results of bench-peers
 PYTHON ?= python3
 VENV ?= .venv
 # More than there are cores, because most tests wait for a timeout or a rebalance.
@@ -79,7 +93,7 @@ endif
 .DELETE_ON_ERROR:
 
 help:
-	@sed -n 's/^#   //p' Makefile
+	@sed -n -e '3,/^[^#]/s/^#$$//p' -e 's/^#   //p' Makefile
 
 # Stamps: a step runs again only when what it depends on has changed.
 $(VENV)/.pip:
