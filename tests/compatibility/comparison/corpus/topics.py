@@ -112,5 +112,9 @@ def _declare(app, runner, topic, options, cases):
 def _rewind(servers, group, topics):
     """Make Kafka deliver these topics again, as if the group's commits had been lost."""
     offsets = ConsumerGroupTopicPartitions(group, [TopicPartition(each, 0, 0) for each in topics])
-    (altered,) = servers.admin.alter_consumer_group_offsets([offsets]).values()
-    assert not any(each.error for each in altered.result().topic_partitions)
+
+    def is_rewound():
+        (altered,) = servers.admin.alter_consumer_group_offsets([offsets]).values()
+        return not any(each.error for each in altered.result().topic_partitions)
+
+    assert wait_for(is_rewound)  # Kafka refuses until the stopped worker has left the group
