@@ -16,7 +16,7 @@ from saferetry.errors import RetryRefusedError
 from tests.support import Fault
 from tests.support.service import sync_only
 
-PAGE = Path(__file__).parents[2] / "docs" / "bulk-writes.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference.md"
 INCREMENT = {"$inc": {"n": 1}}
 START = datetime(2026, 1, 1, tzinfo=UTC)
 NOTHING = {"state": "expired"}
@@ -77,23 +77,23 @@ def with_duplicate(request):
 
 # By the beginning of a row, tries of such a loop.
 LOOPS = {
-    "`$inc`, `$mul`": [
+    "An adding update, unchanged": [
         increment(),
         update(lambda: {"$push": {"log": 1}}),
         update(lambda: [{"$set": {"n": {"$add": ["$n", 1]}}}]),
     ],
-    "Such an update with a new `now()`": [
-        update(lambda: {**INCREMENT, "$set": {"at": now()}}),
+    "An adding update that also stores": [update(lambda: {**INCREMENT, "$set": {"at": now()}})],
+    "A `$push` of a document": [
         update(lambda: {"$push": {"log": {"_id": ObjectId(), "cents": 5}}}),
         update(lambda: {"$push": {"log": {"$each": [{"_id": ObjectId(), "at": now()}]}}}),
     ],
-    "Such an update whose filter has a bound": [
+    "An adding update whose filter still matches": [
         increment(lambda: {"n": {"$gte": 0}}),
         touch({"$gte": START}, lambda: {"$set": {"at": now()}}),
         touch({"$gte": START.replace(tzinfo=None)}, lambda: {"$max": {"at": now()}}),
         touch({"$gte": START}, lambda: {"$currentDate": {"at": True}}),
     ],
-    "Such an update without `upsert`": [
+    "An adding update without `upsert`": [
         after(lambda c: c.delete_many(NOTHING), increment()),
         after(lambda c: c.delete_one(NOTHING), increment()),
         after(lambda c: c.bulk_write([DeleteOne(NOTHING)]), increment()),
@@ -102,20 +102,20 @@ LOOPS = {
         lambda c: c.insert_many([{"sku": 1}]),
         lambda c: c.insert_many([{"sku": 1, "lines": [{"_id": ObjectId()}]}]),
     ],
-    "Such an update that also changes": [
+    "An adding update that also moves": [
         update(lambda: {**INCREMENT, "$set": {"state": "paid"}}, lambda: {"state": "new"}),
         update(lambda: {**INCREMENT, "$unset": {"t": 1}}, lambda: {"t": 1}),
         update(lambda: {**INCREMENT, "$pull": {"log": 0}}, lambda: {"log": 0}),
         update(lambda: {**INCREMENT, "$set": {"t": 2}}, lambda: {"$nor": [{"t": {"$gte": 2}}]}),
         touch({"$lte": START}, lambda: {"$set": {"at": now()}}),
     ],
-    "`$set` and the other operators": [update(lambda: {"$set": {"n": 5}}), claim({"_id": 1})],
+    "A `$set`, replacement or delete": [update(lambda: {"$set": {"n": 5}}), claim({"_id": 1})],
     "Inserts with the same `_id`s": [lambda c: c.insert_many([{"_id": 9}])],
     "An update with a new `now()` in its filter": [increment(lambda: {"at": {"$lt": now()}})],
     "An update that stores a computed time": [
         update(lambda: {**INCREMENT, "$set": {"at": now() + DAY}})
     ],
-    "A write with a new UUID": [
+    "A write with any other difference": [
         lambda c: c.insert_many([{"_id": uuid.uuid4().hex}]),
         update(lambda: {"$addToSet": {"log": ObjectId()}}),
         update(lambda: {"$push": {"log": {"_id": ObjectId(), "line": {"_id": ObjectId()}}}}),
