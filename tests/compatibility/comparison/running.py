@@ -3,6 +3,7 @@
 import json
 import secrets
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from multiprocessing.managers import BaseManager
 from pathlib import Path
@@ -14,6 +15,8 @@ ROOT = Path(__file__).parents[3]
 # The slowest come first.
 SECTIONS = ("relay", "calls", "topics", "decoding", "values", "client", "consumer", "programs")
 PROCESSES = 6  # two of them run the relays, which mostly wait
+# The cases of these sections wait for one commit after another, so several processes share them.
+PARTS = {"calls": 3}
 
 
 class _RemoteProxy(Proxy):
@@ -53,6 +56,14 @@ def environment_for(mongod_port, kafka_address):
 def observe(section, source, environment):
     """Return the observations of a section's cases by name, with the saferetry in `source`."""
     module = f"{__package__}.corpus"
-    return json.loads(
-        releases.python("-m", module, section, source=source, cwd=ROOT, **environment)
-    )
+    parts = PARTS.get(section, 1)
+
+    def observe_part(number):
+        variables = {**environment, "COMPARISON_PART": f"{number}/{parts}"}
+        return json.loads(
+            releases.python("-m", module, section, source=source, cwd=ROOT, **variables)
+        )
+
+    with ThreadPoolExecutor(parts) as pool:
+        observed = list(pool.map(observe_part, range(parts)))
+    return {name: seen for part in observed for name, seen in part.items()}

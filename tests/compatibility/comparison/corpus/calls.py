@@ -16,6 +16,7 @@ from tests.compatibility.comparison.corpus.disturbances import DISTURBANCES, Cas
 from tests.compatibility.comparison.corpus.observations import cost, describe
 from tests.compatibility.comparison.corpus.payloads import PAYLOADS
 from tests.compatibility.comparison.corpus.runners import ASYNC, SYNC, outcome_of
+from tests.compatibility.comparison.corpus.servers import own_part_of
 from tests.compatibility.comparison.corpus.workloads import Commands
 
 _TIMESTAMP = 1_800_000_000_000
@@ -145,7 +146,7 @@ WAYS = {
 
 
 def observe(servers):
-    for name, way in WAYS.items():
+    for name, way in own_part_of(WAYS.items()):
         yield from way.runner.run(_observe_way(servers, name, way))
 
 

@@ -83,6 +83,12 @@ class Servers:
         assert producer.flush(PATIENCE) == 0
 
 
+def own_part_of(rows):
+    """Return the rows that this process runs, in a section that `running.PARTS` divides."""
+    number, parts = map(int, os.environ["COMPARISON_PART"].split("/"))
+    return list(rows)[number::parts]
+
+
 def unique_name():
     return f"comparison_{uuid.uuid4().hex[:12]}"
 
