@@ -15,6 +15,7 @@ from typing import Annotated, Literal, NotRequired, TypedDict
 import pydantic
 import pytest
 import trustme
+from bson import Int64
 from confluent_kafka.schema_registry import (
     AsyncSchemaRegistryClient,
     Schema,
@@ -218,6 +219,15 @@ class Settled(TypedDict):
 def test_a_conversion_counts_even_if_its_result_equals_the_given_value():
     [settled] = received(Pair | Settled, json.loads, {"state": "paid"})
     assert settled["state"] is State.PAID
+
+
+class Timed(TypedDict):
+    at_ms: int
+
+
+def test_a_decoders_subclass_of_the_declared_type_is_no_conversion():
+    value = {"at_ms": Int64(7), "trace": "x"}
+    assert received(Pair | Timed, lambda _: value, b"{}") == [value]
 
 
 class Parcelled(TypedDict):

@@ -59,8 +59,8 @@ class RetryLog:
             started: the monotonic time at which the failing work began.
         """
         if self._started is None:
-            self._started = started
             self._warnings = Throttle(_WARNING_INTERVAL)
+            self._started = started
         seconds = clock.monotonic() - self._started
         if seconds >= _WARN_AFTER and self._warnings.admit():
             level, remark = OVERDUE_CALLS.admit()

@@ -105,8 +105,8 @@ def _is_part_of(validated: Any, given: Any) -> bool:
     if type(validated) in (list, tuple) and isinstance(given, list | tuple):
         return len(validated) == len(given) and all(map(_is_part_of, validated, given))
     # An enum can equal its value. JSON does not tell a whole number from a float.
-    is_same_type = type(validated) is type(given) or (type(validated), type(given)) == (float, int)
-    return validated is given or (is_same_type and (validated == given) is True)
+    kinds = (float, int) if type(validated) is float else type(validated)
+    return validated is given or (isinstance(given, kinds) and (validated == given) is True)
 
 
 def _has_dict(value: object) -> bool:

@@ -100,12 +100,12 @@ class OrderedCommand:
             return
         bulk.restore_statements()  # an earlier resend's evidence may have been rolled back since
         writes = resend.writes
-        whole_keys = keys_of(writes, resend.operation.codec_options)
         keys = trusted_keys(writes, resend.operation.codec_options)
         chains = _with_an_order(chains_by_id(keys), writes)
         if not chains:
             return
         is_one_piece = yield from _is_one_piece(resend, writes)
+        whole_keys = keys_of(writes, resend.operation.codec_options)
         if not is_one_piece:
             keys = yield from _keys_across_shards(resend, writes, whole_keys)
             if not _with_an_order(chains_by_key(keys), writes):
