@@ -3,16 +3,19 @@
 import logging
 from collections import Counter
 from contextlib import ExitStack, contextmanager
+from unittest import mock
 
 import pytest
+from pymongo import UpdateOne
 
 from saferetry import events
 from saferetry._base import clock
 from saferetry._consumer.processing.execution import BatchExecutor
+from saferetry._transaction import contention
 from saferetry._transaction.sender import StatementSender
 from saferetry.testing import feed_async, make_message
 from tests.support.driving import done
-from tests.support.queues import counting, increment, locked_elsewhere, totals
+from tests.support.queues import INCREMENT, counting, increment, locked_elsewhere, totals
 
 __all__ = ["totals"]
 
@@ -142,12 +145,31 @@ async def test_brief_conflict_is_retried_quickly(service, driven_clock, locked_f
     assert driven_clock.waits[0] <= 0.001
 
 
-async def test_slow_tries_stay_further_apart(service, driven_clock, locked_for, monkeypatch):
-    slow_down_tries(monkeypatch, driven_clock, 0.2)
-    with locked_for(25):
+async def test_slow_tries_stay_further_apart_until_the_call_is_old(
+    service, driven_clock, locked_for, monkeypatch
+):
+    monkeypatch.setattr("tenacity.wait.random.uniform", lambda _low, high: high)  # the ceilings
+    slow_down_tries(monkeypatch, driven_clock, 0.1)
+    with locked_for(10):
         await done(counting(service)(1))
-    waits = driven_clock.waits[11:]  # the backoff has reached its ceiling of a second
-    assert len(waits) <= 4 * sum(waits)
+    first, second, third, *later = driven_clock.waits
+    assert (first, second, third) == pytest.approx((0.4, 0.8, 1.0), abs=0.01)
+    assert later == sorted(later, reverse=True)
+    assert later[-1] <= 1 / 5
+
+
+async def test_documents_of_a_bulk_write_are_not_worked_out_for_each_try(
+    service, driven_clock, locked_for, monkeypatch
+):
+    @service.once()
+    async def handle(key):
+        await done(service.db.totals.bulk_write([UpdateOne({"_id": "a"}, INCREMENT)]))
+
+    documents_of = mock.Mock(wraps=contention.documents_of)
+    monkeypatch.setattr(contention, "documents_of", documents_of)
+    with locked_for(3):
+        await done(handle(1))
+    assert documents_of.call_count <= 5 < len(driven_clock.waits)
 
 
 @pytest.mark.parametrize(("seconds_for_a_try", "commits"), [(0, 1), (0.2, 2)])

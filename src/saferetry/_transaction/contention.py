@@ -3,9 +3,15 @@
 Calls of one client wait for each other in `queues`. Calls of different processes know nothing of
 each other, so each backs off and tries again. Exponential backoff alone would be unfair: a newcomer
 tries again after a millisecond and the oldest call after up to a second, so the oldest would hardly
-ever find the document free. The backoff therefore shrinks again once a call has waited for long,
-to about seven tries a second. That bound also holds behind a transaction that is stuck. If the
-tries themselves are slow, as on a struggling server, they stay further apart.
+ever find the document free. Two rules turn that round, and both scale with the time that a try has
+cost, so that large writes and a struggling server get fewer tries:
+
+- The backoff begins at a few times that cost, so a newcomer does not crowd out the others.
+- Its ceiling falls as the call ages, to about seven tries a second. That bound also holds behind a
+  transaction that is stuck.
+
+For example, a bulk write's try takes 50 ms. Its first pause is up to 0.2 seconds, and later ones up
+to a second. After four seconds they are at most 0.2 seconds again.
 
 The server does not say which document a write has conflicted on, so documents are told apart by
 the write's filter. A wrong guess costs only time.
@@ -27,7 +33,7 @@ from saferetry._base import backoff, clock
 from saferetry._base.deadline import bounded_sleep
 from saferetry._base.error_codes import Code, code_of
 from saferetry._base.steps import Sleep, Steps
-from saferetry._driver.bulk import Namespace, WriteOperation
+from saferetry._driver.bulk import Bulk, Namespace, WriteOperation
 from saferetry._driver.operation import CODEC_ERRORS, Operation
 from saferetry._driver.resend import all_writes_of
 from saferetry._driver.timeouts import remaining_timeout
@@ -40,8 +46,11 @@ if TYPE_CHECKING:
 # The seconds for which a call that waits for one document keeps others free for itself. They double
 # each time that it gives them up, so that it gets all at once in the end.
 _PATIENCE = 0.1
-_LONG_WAIT = 1.0  # seconds lost to conflicts, after which `backoff.LONG_CONFLICT` limits each wait
-_PAUSE_PER_TRY = 6  # that limit is at least this multiple of the time that the last try has taken
+
+_FIRST_PAUSE_IN_TRIES = 4  # the first backoff's ceiling, as a multiple of the time of the try
+# A call's age is the seconds that it has lost to conflicts.
+_AGING_BEGINS = 1.0  # the age from which the ceiling falls, with the square of the age
+_FULL_AGE = 8.0  # the age at which it is down to the time of one try, or to `backoff.LONG_CONFLICT`
 
 
 class DocumentKey(NamedTuple):
@@ -116,6 +125,9 @@ class Contention:
     _patience = _PATIENCE
     _blocked_statement: tuple[float, float] | None = None  # when it began, and was first blocked
 
+    def __init__(self) -> None:
+        self._bulk_documents: dict[Bulk, Documents] = {}
+
     @property
     def seconds_lost(self) -> float:
         """All the time that others' documents have cost the call."""
@@ -124,6 +136,15 @@ class Contention:
     def carry_on_from(self, earlier: Contention) -> None:
         """Count the wait of an interrupted call for the same work, so that it is no newcomer."""
         self._seconds_lost_earlier = earlier._seconds_lost_earlier + earlier.seconds_lost
+
+    def documents_of(self, operation: Operation, command: Document) -> Documents:
+        """Return a write's documents. Finding those of a bulk write would be most of each try."""
+        bulk = operation.bulk
+        if bulk is None:
+            return documents_of(operation, command)
+        if (documents := self._bulk_documents.get(bulk)) is None:
+            documents = self._bulk_documents[bulk] = documents_of(operation, command)
+        return documents
 
     def stop_if_queued(
         self,
@@ -139,7 +160,7 @@ class Contention:
         Raises:
             QueuedWriteError: it must wait for its turn.
         """
-        documents = QUEUES.closed_among(documents_of(operation, command))
+        documents = QUEUES.closed_among(self.documents_of(operation, command))
         if not documents or self._holds(documents):
             return
         if (others := written.exclude_from(documents)) and self._must_wait_for(others, budget):
@@ -151,6 +172,7 @@ class Contention:
 
     def on_answer(self, written: WrittenDocuments) -> None:
         """Note that the server has executed a write, or has rejected it for its content."""
+        self._bulk_documents.clear()  # a replay may send the write in another form
         turn = self._turn
         if turn is None or turn.granted_at is None or turn.has_written:
             return
@@ -183,6 +205,7 @@ class Contention:
 
         What a rerun does before its first statement, such as a slow lookup, needs no protection.
         """
+        self._bulk_documents.clear()
         turn = self._turn
         if turn is None or self.awaited_by_rerun:
             return
@@ -255,7 +278,11 @@ class Contention:
                 self._has_lost_turn = True  # the other queues move, but this call does not
             level = QUEUES.backoff_level(self._turn, was_too_short=self._has_backed_off)
         self._has_backed_off = True
-        yield self._pause(backoff.WRITE_CONFLICT.after(level), self._last_try_seconds)
+        first_pause = min(
+            _FIRST_PAUSE_IN_TRIES * self._last_try_seconds, backoff.WRITE_CONFLICT.max
+        )
+        schedule = backoff.WRITE_CONFLICT.stretched_by(first_pause)
+        yield self._pause(schedule.after(level), self._last_try_seconds)
         if self._turn is not None:
             self._turn.working_since = clock.monotonic()
 
@@ -277,8 +304,9 @@ class Contention:
 
     def _pause(self, seconds: float, try_seconds: float) -> Sleep:
         """Return a wait for another process, cut short if the call has waited long by its end."""
-        until_long = max(0.0, _LONG_WAIT - self._seconds_lost_earlier - self.seconds_lost)
-        longest = until_long + max(backoff.LONG_CONFLICT.after(), _PAUSE_PER_TRY * try_seconds)
+        age = self._seconds_lost_earlier + self.seconds_lost
+        aged = try_seconds * (_FULL_AGE / max(age, _AGING_BEGINS)) ** 2
+        longest = max(0.0, _AGING_BEGINS - age) + max(aged, backoff.LONG_CONFLICT.after())
         sleep = bounded_sleep(min(seconds, longest))
         self.seconds_waited += sleep.seconds
         return sleep
@@ -316,6 +344,7 @@ class Contention:
             budget: the call's budget.
             has_finished: whether the call has got through, so that those behind it make progress.
         """
+        self._bulk_documents.clear()
         namespaces, self._unqueued = self._unqueued, frozenset()
         if (turn := self._turn) is not None:
             QUEUES.withdraw(turn, has_finished=has_finished)

@@ -46,7 +46,7 @@ from saferetry._retry.retry_log import CallLabel
 from saferetry._transaction.base import HANDLER_HAS_ENDED
 from saferetry._transaction.budget import RetryBudget
 from saferetry._transaction.cleanup import SessionCleanup
-from saferetry._transaction.contention import QueuedWriteError, WrittenDocuments, documents_of
+from saferetry._transaction.contention import QueuedWriteError, WrittenDocuments
 from saferetry._transaction.durability import majority_wait, wait_until_durable
 from saferetry._transaction.queues import QUEUES, Documents
 from saferetry._transaction.replay.cursors import ServerCursors
@@ -290,7 +290,7 @@ class StatementSender(CommandObserver):
             return exc.documents
         if code_of(exc) != Code.WRITE_CONFLICT or self._log.operation is None:
             return frozenset()
-        return documents_of(self._log.operation, self._log.last_command)
+        return self._budget.contention.documents_of(self._log.operation, self._log.last_command)
 
     def _wait_for_documents(
         self, documents: Documents, exc: BaseException, attempt: int, started: float
