@@ -9,7 +9,7 @@ import pytest
 from pymongo import UpdateOne
 
 from saferetry import events
-from saferetry._base import clock
+from saferetry._base import backoff, clock
 from saferetry._consumer.processing.execution import BatchExecutor
 from saferetry._transaction import contention
 from saferetry._transaction.sender import StatementSender
@@ -156,6 +156,18 @@ async def test_slow_tries_stay_further_apart_until_the_call_is_old(
     assert (first, second, third) == pytest.approx((0.4, 0.8, 1.0), abs=0.01)
     assert later == sorted(later, reverse=True)
     assert later[-1] <= 1 / 5
+
+
+async def test_pause_after_a_slow_try_leaves_time_before_the_deadline(
+    service, driven_clock, locked_for, monkeypatch
+):
+    monkeypatch.setattr("tenacity.wait.random.uniform", lambda _low, high: high)  # the ceilings
+    monkeypatch.setattr("saferetry._transaction.contention._FIRST_PAUSE_IN_TRIES", 400)
+    monkeypatch.setattr(backoff, "WRITE_CONFLICT", backoff.Backoff(multiplier=0.001, max=100))
+    slow_down_tries(monkeypatch, driven_clock, 0.25)
+    with locked_for(0.01):
+        await done(counting(service, timeout=10)(1))
+    assert service.stored("n", "totals") == [0, 1]
 
 
 async def test_documents_of_a_bulk_write_are_not_worked_out_for_each_try(

@@ -4,14 +4,14 @@ Calls of one client wait for each other in `queues`. Calls of different processe
 each other, so each backs off and tries again. Exponential backoff alone would be unfair: a newcomer
 tries again after a millisecond and the oldest call after up to a second, so the oldest would hardly
 ever find the document free. Two rules turn that round, and both scale with the time that a try has
-cost, so that large writes and a struggling server get fewer tries:
+cost, so that large writes and a struggling server get fewer of them:
 
 - The backoff begins at a few times that cost, so a newcomer does not crowd out the others.
 - Its ceiling falls as the call ages, to about seven tries a second. That bound also holds behind a
   transaction that is stuck.
 
-For example, a bulk write's try takes 50 ms. Its first pause is up to 0.2 seconds, and later ones up
-to a second. After four seconds they are at most 0.2 seconds again.
+For example, a bulk write's try takes 50 ms. Its pauses begin at up to 0.2 seconds, and grow to
+a second. After four seconds they are at most 0.2 seconds again.
 
 The server does not say which document a write has conflicted on, so documents are told apart by
 the write's filter. A wrong guess costs only time.
@@ -48,6 +48,7 @@ if TYPE_CHECKING:
 _PATIENCE = 0.1
 
 _FIRST_PAUSE_IN_TRIES = 4  # the first backoff's ceiling, as a multiple of the time of the try
+_MAX_STRETCH_SHARE = 0.25  # of the time that a call can spare, so that a deadline leaves it tries
 # A call's age is the seconds that it has lost to conflicts.
 _AGING_BEGINS = 1.0  # the age from which the ceiling falls, with the square of the age
 _FULL_AGE = 8.0  # the age at which it is down to the time of one try, or to `backoff.LONG_CONFLICT`
@@ -121,6 +122,7 @@ class Contention:
     _reported_seconds = 0.0
     _seconds_lost_earlier = 0.0
     _last_try_seconds = 0.0
+    _stretch = 0.0
     _unqueued: frozenset[Namespace] = frozenset()  # where it has met conflicts without a turn
     _patience = _PATIENCE
     _blocked_statement: tuple[float, float] | None = None  # when it began, and was first blocked
@@ -268,7 +270,9 @@ class Contention:
             self._patience *= 2
         return smaller
 
-    def back_off(self, documents: Documents, blocked_since: float) -> Steps[None]:
+    def back_off(
+        self, documents: Documents, blocked_since: float, budget: RetryBudget
+    ) -> Steps[None]:
         """Wait, while keeping the turn for these documents, for a lock from outside the queue."""
         level = 1
         if self._turn is not None:
@@ -278,13 +282,20 @@ class Contention:
                 self._has_lost_turn = True  # the other queues move, but this call does not
             level = QUEUES.backoff_level(self._turn, was_too_short=self._has_backed_off)
         self._has_backed_off = True
-        first_pause = min(
-            _FIRST_PAUSE_IN_TRIES * self._last_try_seconds, backoff.WRITE_CONFLICT.max
+        # The level can come from earlier calls, so it must not multiply this call's stretch.
+        schedule = backoff.WRITE_CONFLICT.stretched_by(
+            self._next_stretch(budget) / 2 ** (level - 1)
         )
-        schedule = backoff.WRITE_CONFLICT.stretched_by(first_pause)
         yield self._pause(schedule.after(level), self._last_try_seconds)
         if self._turn is not None:
             self._turn.working_since = clock.monotonic()
+
+    def _next_stretch(self, budget: RetryBudget) -> float:
+        """Return the seconds that the cost of the call's tries adds to its backoff's ceiling."""
+        wanted = max(_FIRST_PAUSE_IN_TRIES * self._last_try_seconds, 2 * self._stretch)
+        self._stretch = min(wanted, backoff.WRITE_CONFLICT.max)
+        spare = max(0.0, _longest_wait(budget) - self._last_try_seconds)
+        return min(self._stretch, _MAX_STRETCH_SHARE * spare)
 
     def pause_before_rerun(
         self, error: BaseException | None, attempt: int, attempt_seconds: float = 0.0
@@ -305,7 +316,7 @@ class Contention:
     def _pause(self, seconds: float, try_seconds: float) -> Sleep:
         """Return a wait for another process, cut short if the call has waited long by its end."""
         age = self._seconds_lost_earlier + self.seconds_lost
-        aged = try_seconds * (_FULL_AGE / max(age, _AGING_BEGINS)) ** 2
+        aged = try_seconds * max(1.0, _FULL_AGE / max(age, _AGING_BEGINS)) ** 2
         longest = max(0.0, _AGING_BEGINS - age) + max(aged, backoff.LONG_CONFLICT.after())
         sleep = bounded_sleep(min(seconds, longest))
         self.seconds_waited += sleep.seconds

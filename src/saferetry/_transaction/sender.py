@@ -312,7 +312,7 @@ class StatementSender(CommandObserver):
         blocked_since = budget.contention.blocked_since(started)
         budget.log.on_retry(exc, attempt, blocked_since)
         yield from self.reap_if_blocked(blocked_since)
-        yield from budget.contention.back_off(documents, blocked_since)
+        yield from budget.contention.back_off(documents, blocked_since, budget)
 
     def _take_turn(self, documents: Documents) -> Steps[bool]:
         """Wait for the documents, and return whether that was necessary."""
