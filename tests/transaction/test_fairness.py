@@ -10,8 +10,11 @@ from pymongo import UpdateOne
 
 from saferetry import events
 from saferetry._base import backoff, clock
+from saferetry._base.steps import run
 from saferetry._consumer.processing.execution import BatchExecutor
 from saferetry._transaction import contention
+from saferetry._transaction.budget import RetryBudget
+from saferetry._transaction.queues import QUEUES, Caller
 from saferetry._transaction.sender import StatementSender
 from saferetry.testing import feed_async, make_message
 from tests.support.driving import done
@@ -168,6 +171,23 @@ async def test_pause_after_a_slow_try_leaves_time_before_the_deadline(
     with locked_for(0.01):
         await done(counting(service, timeout=10)(1))
     assert service.stored("n", "totals") == [0, 1]
+
+
+def test_turn_that_has_met_only_its_predecessor_is_not_slowed_down(driven_clock, monkeypatch):
+    monkeypatch.setattr("tenacity.wait.random.uniform", lambda _low, high: high)  # the ceilings
+    documents = frozenset(["a"])
+    predecessor = QUEUES.request(Caller("predecessor"), documents, None)
+    QUEUES.on_commit(predecessor)
+    driven_clock.advance(0.1)  # so the next turn begins beside the slow commit
+    budget = RetryBudget(30)
+    waiter = budget.contention
+    run(waiter.take_turn(documents, budget, is_async=False))
+    QUEUES.withdraw(predecessor, has_finished=True)
+    for _ in range(2):
+        waiter.on_try_in_vain(0.05)
+        run(waiter.back_off(documents, driven_clock.now, budget))
+    waiter.release(budget)
+    assert driven_clock.waits == pytest.approx([0.001, 0.202])
 
 
 async def test_documents_of_a_bulk_write_are_not_worked_out_for_each_try(

@@ -292,6 +292,9 @@ class Contention:
 
     def _next_stretch(self, budget: RetryBudget) -> float:
         """Return the seconds that the cost of the call's tries adds to its backoff's ceiling."""
+        if self._turn is not None and self._turn.began_beside_holder:
+            self._turn.began_beside_holder = False
+            return 0.0  # the lock was probably that of the previous turn, which has ended by now
         wanted = max(_FIRST_PAUSE_IN_TRIES * self._last_try_seconds, 2 * self._stretch)
         self._stretch = min(wanted, backoff.WRITE_CONFLICT.max)
         spare = max(0.0, _longest_wait(budget) - self._last_try_seconds)

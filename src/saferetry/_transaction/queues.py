@@ -88,6 +88,8 @@ class Turn:
         wakes_at: when it will look at its queues of its own accord.
         granted_at: since when it has had the documents; None before and after.
         working_since: when it was granted, or last ended a backoff.
+        began_beside_holder: whether it was granted before another turn had ended, and has not
+            backed off since.
         has_written: whether the server has answered its writes of all the documents.
         only_reads: whether it has written to none of their collections.
         committing_since: when it sent its commit.
@@ -104,6 +106,7 @@ class Turn:
     wakes_at: float = math.inf
     granted_at: float | None = None
     working_since: float = 0.0
+    began_beside_holder: bool = False
     has_written: bool = False
     only_reads: bool = True
     committing_since: float | None = None
@@ -196,6 +199,7 @@ class _Queue:
     def admit_first(self) -> None:
         """Make the first waiter a holder."""
         turn = self.waiting.pop(0)
+        turn.began_beside_holder |= bool(self.holders)
         is_beside = len(self.holders) >= self.width and not self.is_open
         if is_beside and self.holders[-1].committing_since is None:
             self.trying = turn
