@@ -4,6 +4,7 @@ import logging
 from collections import Counter
 from contextlib import ExitStack, contextmanager
 from unittest import mock
+from uuid import uuid4
 
 import pytest
 from pymongo import UpdateOne
@@ -175,7 +176,7 @@ async def test_pause_after_a_slow_try_leaves_time_before_the_deadline(
 
 def test_turn_that_has_met_only_its_predecessor_is_not_slowed_down(driven_clock, monkeypatch):
     monkeypatch.setattr("tenacity.wait.random.uniform", lambda _low, high: high)  # the ceilings
-    documents = frozenset(["a"])
+    documents = frozenset([uuid4()])  # the process remembers the backoff of each document
     predecessor = QUEUES.request(Caller("predecessor"), documents, None)
     QUEUES.on_commit(predecessor)
     driven_clock.advance(0.1)  # so the next turn begins beside the slow commit
@@ -188,6 +189,15 @@ def test_turn_that_has_met_only_its_predecessor_is_not_slowed_down(driven_clock,
         run(waiter.back_off(documents, driven_clock.now, budget))
     waiter.release(budget)
     assert driven_clock.waits == pytest.approx([0.001, 0.202])
+
+
+def test_pauses_at_one_document_do_not_lengthen_those_at_the_next(driven_clock, monkeypatch):
+    monkeypatch.setattr("tenacity.wait.random.uniform", lambda _low, high: high)  # the ceilings
+    budget = RetryBudget(30)
+    for name in "aab":
+        budget.contention.on_try_in_vain(0.01)
+        run(budget.contention.back_off(frozenset([name]), driven_clock.now, budget))
+    assert driven_clock.waits == pytest.approx([0.041, 0.081, 0.041])
 
 
 async def test_documents_of_a_bulk_write_are_not_worked_out_for_each_try(

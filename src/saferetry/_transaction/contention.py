@@ -123,6 +123,7 @@ class Contention:
     _seconds_lost_earlier = 0.0
     _last_try_seconds = 0.0
     _stretch = 0.0
+    _stretched_for: Documents = frozenset()
     _unqueued: frozenset[Namespace] = frozenset()  # where it has met conflicts without a turn
     _patience = _PATIENCE
     _blocked_statement: tuple[float, float] | None = None  # when it began, and was first blocked
@@ -282,6 +283,8 @@ class Contention:
                 self._has_lost_turn = True  # the other queues move, but this call does not
             level = QUEUES.backoff_level(self._turn, was_too_short=self._has_backed_off)
         self._has_backed_off = True
+        if documents != self._stretched_for:
+            self._stretch, self._stretched_for = 0.0, documents
         # The level can come from earlier calls, so it must not multiply this call's stretch.
         schedule = backoff.WRITE_CONFLICT.stretched_by(
             self._next_stretch(budget) / 2 ** (level - 1)
