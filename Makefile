@@ -26,6 +26,7 @@
 #     make rollbacks     random cases across lag and rollbacks: ROLLBACKS=100 SEED=7 MONGODB=8.3 TOPOLOGY=sharded or arbiter
 #                        on an earlier release, from the git history: COMMIT=252ef23
 #     make model         resent bulk writes against a model: CASES=300000 SEED=7
+#     make tables        each kind of write on a stuck and a slow server, with deadlines and handlers; needs an idle machine
 #     make chaos         consumers under faults on three Kafka brokers: MESSAGES=20000 MODES=batch PROTOCOLS=consumer
 #     make chaos-outbox  topic to MongoDB to topic under faults: MESSAGES=20000 MODES=batch TOPOLOGY=sharded BROKERS=3 ROUNDS=20
 #     make chaos-leaderless relays commit while crashed brokers leave their partitions without a leader: COMMITS=100
@@ -89,7 +90,7 @@ export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help mongod kafka agents demo test test-fast test-python test-slices test-kafka test-upgrade compare chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks model mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
+.PHONY: help mongod kafka agents demo test test-fast test-python test-slices test-kafka test-upgrade compare chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
 .DELETE_ON_ERROR:
 
 help:
@@ -285,6 +286,9 @@ endif
 rollbacks: mongod
 	$(BIN)/python -m tests.campaign.rollbacks --seed $(SEED) --rollbacks $(or $(ROLLBACKS),100) \
 		--topology $(TOPOLOGY) $(if $(MAX_LAG),--max-lag $(MAX_LAG))
+
+tables: mongod
+	$(BIN)/pytest -m whole_table tests/sharded $(PYTEST_ARGS)
 
 model: mongod
 	$(BIN)/python -m tests.retry.model --seed $(SEED) $(if $(CASES),--cases $(CASES))

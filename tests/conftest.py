@@ -131,7 +131,7 @@ def reset_backlog_gauges() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark twins and the tests that use servers; deselect those that need Apache Kafka or git."""
+    """Mark twins and the tests that use servers; deselect those that only another target runs."""
     mark_twins(items)
     for item in items:
         has_broker = {"kafka", "own_kafka"}.intersection(getattr(item, "fixturenames", ()))
@@ -143,8 +143,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     unavailable = ["apache_kafka"] if uses_embedded_broker() else []
     if not HAS_CONSUMER_PROTOCOL:
         unavailable.append("consumer_protocol")
-    if "history" not in config.option.markexpr:
-        unavailable.append("history")
+    unavailable += [
+        mark for mark in ("history", "whole_table") if mark not in config.option.markexpr
+    ]
     if unavailable:
         deselected = [item for item in items if any(map(item.get_closest_marker, unavailable))]
         config.hook.pytest_deselected(items=deselected)

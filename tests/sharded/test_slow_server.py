@@ -92,9 +92,9 @@ async def outcome_of(cell):
     ("slowness", "callers"),
     [
         pytest.param("stall", PLAIN, id="stall"),
-        pytest.param("stall", OTHERS, id="stall, other callers", marks=pytest.mark.slice),
+        pytest.param("stall", OTHERS, id="stall, other callers", marks=pytest.mark.whole_table),
         pytest.param(
-            "slow statement", PLAIN + OTHERS, id="slow statement", marks=pytest.mark.slice
+            "slow statement", PLAIN + OTHERS, id="slow statement", marks=pytest.mark.whole_table
         ),
     ],
 )

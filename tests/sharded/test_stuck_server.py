@@ -100,8 +100,8 @@ def store_newer_values(collection, cells):
     "callers",
     [
         pytest.param(PLAIN, id="socket timeout"),
-        pytest.param(DEADLINES, id="deadlines", marks=pytest.mark.slice),
-        pytest.param(HANDLERS, id="handlers", marks=pytest.mark.slice),
+        pytest.param(DEADLINES, id="deadlines", marks=pytest.mark.whole_table),
+        pytest.param(HANDLERS, id="handlers", marks=pytest.mark.whole_table),
     ],
 )
 async def test_call_that_has_raised_leaves_no_copy_to_undo_a_newer_write(api, site, callers):
