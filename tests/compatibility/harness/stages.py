@@ -16,9 +16,11 @@ for what was new in their release:
 """
 
 import asyncio
+import importlib
 import io
 import json
-from contextlib import redirect_stdout
+import math
+from contextlib import redirect_stdout, suppress
 from types import SimpleNamespace
 
 import saferetry
@@ -53,6 +55,7 @@ def begin(version, uri, kafka):
         # The oldest stage comes last, or its outbox could become overdue while the others run.
         for leave_work in reversed(release.hooks("leave_work")):
             leave_work(client[DATABASE], SimpleNamespace(address=kafka), uri)
+        _let_nothing_become_overdue()
         reports = run_commands(release, uri, kafka)
     print(json.dumps({"results": results, "reports": reports}))
 
@@ -63,6 +66,7 @@ def finish(version, uri, kafka):
     with saferetry.MongoClient(uri) as client:
         release.connect(client)
         results, executed = _make_calls(release, uri)
+        _let_nothing_become_overdue()
         reports = run_commands(release, uri, kafka)
         # The oldest stage must come last, because it waits until every app's outbox is empty.
         for finish_work in reversed(release.hooks("finish_work")):
@@ -77,6 +81,12 @@ def run_commands(release, uri, kafka):
     for commands_of_stage in release.hooks("commands"):
         commands |= commands_of_stage(uri, kafka)
     return [{"name": name, **reports_0_4.run(arguments)} for name, arguments in commands.items()]
+
+
+def _let_nothing_become_overdue():
+    """Keep the reports of this process from depending on how long the stages have taken."""
+    with suppress(ImportError):  # releases before 0.5 have no such module
+        importlib.import_module("saferetry._health.problems")._OVERDUE = math.inf
 
 
 def _make_calls(release, uri):
