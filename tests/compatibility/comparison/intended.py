@@ -60,8 +60,9 @@ def is_refused(difference, candidate):
 
 
 def gains_keys(difference, candidate):
-    """The handler gets the dict that it got before, with further keys."""
-    return _is_dict_within(difference.released, difference.candidate)
+    """The handler gets the decoder's own dict, which has all the keys that it got before."""
+    as_plain_dict = re.sub(r"^AttributeDict\(", "dict(", difference.candidate)
+    return _is_dict_within(difference.released, as_plain_dict)
 
 
 def is_validated_like_json(difference, candidate):
