@@ -213,7 +213,7 @@ class State(enum.StrEnum):
 
 
 class Settled(TypedDict):
-    state: Annotated[str, pydantic.AfterValidator(State)]
+    state: Annotated[str, pydantic.AfterValidator(lambda text: State(text.lower()))]
 
 
 def test_a_conversion_counts_even_if_its_result_equals_the_given_value():
