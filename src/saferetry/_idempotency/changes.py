@@ -34,6 +34,7 @@ from saferetry._values.objects import (
     pairs_of,
     slots_of,
 )
+from saferetry._values.protobuf import is_protobuf
 from saferetry._values.serialization import SCALAR_TYPES
 
 _IMMUTABLE = frozenset({*DATE_TYPES, ObjectId, UUID})
@@ -122,6 +123,9 @@ def _state_of(owner: Any) -> _State | None:
     try:
         if kind in CONTAINERS:
             return _State({}, _content_of(owner), ())
+        if is_protobuf(owner):  # the implementation in Python also holds listeners and caches
+            message: Any = owner
+            return _State({}, [message.SerializePartialToString(deterministic=True)], (kind,))
         slots = slots_of(owner)
         attributes = dict(pairs_of(dict_of(owner)))
         return _State(attributes, [*slots.values(), *_content_of(owner)], (kind, *slots))
@@ -139,7 +143,7 @@ def _content_of(owner: Any) -> list[object]:
         return list(chain.from_iterable(pairs_of(owner)))
     if base in CONTAINERS:
         return items_of(owner)
-    # Only the protocol for copying shows the state of a `bytearray` or a Protobuf message.
+    # Only the protocol for copying shows the state of an object such as a `bytearray`.
     reduce = copyreg.dispatch_table.get(kind)
     return list(_flatten(reduce(owner) if reduce else base.__reduce_ex__(owner, 4)))
 
