@@ -5,6 +5,7 @@ A document stays locked. The application tries a write four times, and then stor
 
 import time
 from contextlib import suppress
+from functools import partial
 from itertools import product
 
 import pytest
@@ -66,7 +67,7 @@ def copies(site, cells):
     return sorted({names[each["appName"]] for each in found})
 
 
-async def try_in_vain(cell):
+async def try_in_vain(site, cell):
     """Return what was wrong with the tries of a write that cannot succeed."""
     await cell.warm_up()
     faults = set()
@@ -78,11 +79,14 @@ async def try_in_vain(cell):
             await cell.call()
             faults.add("returned")
         milliseconds = 1000 * (time.monotonic() - started)
-        limits = [each.get("maxTimeMS", 0) for each in cell.log.commands(*WRITE_COMMANDS)]
-        tries += bool(limits)  # on a busy machine, a call can end before it has sent anything
+        # On a busy machine, a call can end before it has sent anything.
+        tries += bool(cell.log.sends(*WRITE_COMMANDS))
+        limits = [each.get("maxTimeMS", 0) for each in cell.log.unanswered(*WRITE_COMMANDS)]
         # A busy machine only makes a call longer. The server rejects a transaction's write at once.
-        if not cell.caller.is_handler and milliseconds < 0.95 * max(limits, default=0):
-            faults.add("raised before its limit")
+        is_early = not cell.caller.is_handler and milliseconds < 0.95 * max(limits, default=0)
+        # When many writes are blocked, MongoDB 8.3 stops them up to half a second early.
+        if is_early and can_be_stopped(site, cell) and copies(site, [cell]):
+            faults.add("raised while its copy was running")
     return faults
 
 
@@ -118,7 +122,7 @@ async def test_call_that_has_raised_leaves_no_copy_to_undo_a_newer_write(api, si
     with collection.database.client.start_session() as session, session.start_transaction():
         for cell in cells:
             cell.documents.lock(collection, session)
-        faults = await side_by_side(api, cells, try_in_vain)
+        faults = await side_by_side(api, cells, partial(try_in_vain, site))
         with suppress(AssertionError):
             eventually(lambda: not copies(site, stoppable), GRACE)
         for name in copies(site, stoppable):

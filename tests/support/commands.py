@@ -41,6 +41,16 @@ class CommandLog(CommandListener):
             if not names or event.command_name in names
         ]
 
+    def unanswered(self, *names: str) -> list[dict[str, Any]]:
+        """Return the commands with one of these names to which no reply has arrived."""
+        # The driver describes its own errors by their type, and the server's by the reply.
+        lost = {event.request_id for event in list(self.failures) if "errtype" in event.failure}
+        return [
+            dict(event.command)
+            for event in list(self._started)
+            if event.command_name in names and event.request_id in lost
+        ]
+
     def sends(self, *names: str) -> int:
         """Count the commands sent with one of these names, or all if no name is given."""
         return len(self.commands(*names))
