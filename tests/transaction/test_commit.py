@@ -36,6 +36,19 @@ async def test_commit_succeeds_although_its_replies_are_lost_beyond_the_budget(
     assert await done(handle("k")) == "did k"
 
 
+@pytest.mark.parametrize("command", ["update", "commitTransaction"])
+async def test_each_retry_after_a_lost_reply_follows_a_pause(
+    service, driven_clock, monkeypatch, command
+):
+    handle = counting_handler(service)
+    await done(handle("first"))
+    shorten_backoff(monkeypatch, 0.25, "TRANSACTION")
+    service.proxy.arm(command=command, times=4)
+    assert await done(handle("k")) == "did k"
+    # The driver itself sends each commit twice.
+    assert driven_clock.waits == [0.25] * (4 if command == "update" else 2)
+
+
 async def test_rejected_commit_raises(service):
     handle = counting_handler(service)
     await done(handle("first"))
