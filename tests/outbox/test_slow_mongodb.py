@@ -223,6 +223,24 @@ def test_a_release_in_a_replaced_log_that_times_out_keeps_the_order(open_shop, m
         assert [each[2:] for each in received if each[0] == key] == ["new", "old", "new"]
 
 
+def test_a_replaced_log_is_noticed_after_a_hold_that_times_out(publisher, monkeypatch):
+    def hold_without_reply(*args):
+        yield from hold(*args)
+        monkeypatch.setattr(PendingMessages, "hold", hold)
+        raise NetworkTimeout("timed out")
+
+    hold = PendingMessages.hold
+    monkeypatch.setattr(PendingMessages, "hold", hold_without_reply)
+    started(publisher)
+    publisher.publish(["old"])
+    # In the new log, the next two messages take the offsets 0 and 1.
+    publisher.outbox.update_many({}, {"$set": {"held": {"partition": 0, "first": 0, "last": 0}}})
+    publisher.publish("ab")
+    with publisher.relay(**QUICK_STOP):
+        publisher.wait_until_sent()
+    assert publisher.received() == ["a", "b", "old", "a", "b"]
+
+
 @pytest.fixture
 def logged_app(shop, mongod):
     """An app without a socket timeout, and the log of its commands."""

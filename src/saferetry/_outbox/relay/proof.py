@@ -296,10 +296,9 @@ class Proof:
 
     def _add(self, span: Span) -> None:
         spans = self._spans_in(span.place, create=True)
-        if spans and spans[-1][:3] == span[:3]:  # a predecessor has held it already
-            return
-        is_new_log = bool(spans) and span.first <= spans[-1].last
-        spans.append(span)
+        if not spans or spans[-1][:3] != span[:3]:  # otherwise a predecessor has held it already
+            spans.append(span)
+        is_new_log = len(spans) > 1 and span.first <= spans[-2].last
         if is_new_log:
             self._release(spans, "its log was replaced")
 
