@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from saferetry._demo.process import Process
 from tests.chaos.stacks import stacks_of
 from tests.support import random_name
+from tests.support.process import Process
 
 _GRACE_PERIOD = 30.0  # seconds between SIGTERM and SIGKILL
 

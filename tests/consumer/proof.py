@@ -27,12 +27,12 @@ from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
 from saferetry._demo.mongod import Mongod
-from saferetry._demo.proxy import Fault, Proxy
 from tests.chaos.fleet import Fleet
 from tests.chaos.harness import Damage, is_balanced
 from tests.chaos.numbering import Numbering
 from tests.consumer.worker import MODES
 from tests.support.broker import Broker, uses_embedded_broker
+from tests.support.proxy import Fault, Proxy
 from tests.support.replica_set import ReplicaSet
 
 _POLL_INTERVAL = 6.0  # max.poll.interval.ms, in seconds

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from saferetry._demo.process import Process
 from tests.support import eventually
+from tests.support.process import Process
 
 # Hashing releases the GIL, so the threads run in parallel, as those of a server do.
 BUSY_THREADS = """

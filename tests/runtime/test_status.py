@@ -11,11 +11,11 @@ import pytest
 from confluent_kafka import Consumer
 
 from saferetry import events
-from saferetry._demo.process import Process
 from saferetry.errors import ConfigurationError, SafeRetryError
 from tests.support import Mongod, eventually
 from tests.support.broker import Broker
 from tests.support.group import TIMEOUT, group_client, use_consumer
+from tests.support.process import Process
 from tests.support.shop import GROUP_PROTOCOLS, Shop
 
 STUCK_MEMBER = """

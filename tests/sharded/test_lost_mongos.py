@@ -6,12 +6,12 @@ from contextvars import Context
 import pytest
 
 from saferetry._base.error_codes import Code
-from saferetry._demo.proxy import Fault
 from saferetry._driver.topology import mongos_addresses
 from tests.support import PATIENCE, eventually, fail_command
 from tests.support.clock import shorten_backoff
 from tests.support.driving import done
 from tests.support.handlers import HandlerError
+from tests.support.proxy import Fault
 from tests.support.service import async_only, sync_only
 from tests.support.sessions import open_transactions
 

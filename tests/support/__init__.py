@@ -7,12 +7,12 @@ import uuid
 from collections.abc import Callable
 from typing import TypeVar
 
-from saferetry._demo.mongod import Mongod
 from saferetry._demo.process import LabError
-from saferetry._demo.proxy import Fault, Mode, Proxy
 from tests.support.commands import CommandLog
 from tests.support.failpoints import fail_command, failpoint, hold_inserts, hold_updates
+from tests.support.mongod import Mongod
 from tests.support.operations import Operation, running, wait_until_idle
+from tests.support.proxy import Fault, Mode, Proxy
 
 __all__ = [
     "PATIENCE",

@@ -23,9 +23,10 @@ from confluent_kafka.admin import AdminClient, OffsetSpec
 from confluent_kafka.cimpl import NewPartitions, NewTopic
 
 from saferetry._demo.ports import reserve_port
-from saferetry._demo.process import LabError, Process
+from saferetry._demo.process import LabError
 from tests.support import eventually
 from tests.support.kraft import KraftCluster
+from tests.support.process import Process
 
 _TIMEOUT = 60.0  # seconds
 _ANY_PARTITION = -1  # The producer derives the partition from the key.

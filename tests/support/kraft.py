@@ -12,8 +12,9 @@ from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, ClusterMetadata
 
 from saferetry._demo.ports import reserve_port
-from saferetry._demo.process import LabError, Process
+from saferetry._demo.process import LabError
 from tests.support.kafka_distribution import VERSION, java_command, run_tool
+from tests.support.process import Process
 
 _TIMEOUT = 120.0  # seconds
 _CLUSTER_ID = "c2FmZXJldHJ5LWthZmthMQ"  # any 16 bytes, in Base64

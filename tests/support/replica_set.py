@@ -11,9 +11,9 @@ from typing import Self
 
 from pymongo.errors import AutoReconnect, PyMongoError
 
-from saferetry._demo.mongod import Mongod
 from saferetry._demo.process import LabError
-from saferetry._demo.proxy import Proxy
+from tests.support.mongod import Mongod
+from tests.support.proxy import Proxy
 
 _NAME = "rs0"
 _TIMEOUT = 60.0  # seconds

@@ -14,11 +14,11 @@ from bson import MaxKey, MinKey
 from pymongo import MongoClient
 
 from saferetry._demo.binaries import DEFAULT_SERIES, find_mongod, library_environment, pinned_mongod
-from saferetry._demo.mongod import Mongod
 from saferetry._demo.ports import reserve_port
-from saferetry._demo.process import Process
-from saferetry._demo.proxy import Proxy
 from tests.support.failpoints import Client
+from tests.support.mongod import Mongod
+from tests.support.process import Process
+from tests.support.proxy import Proxy
 from tests.support.rollback import RollbackSet
 
 _SHARDS = ("a", "b")

@@ -1,10 +1,9 @@
-"""A temporary mongod on loopback that can be paused, killed and restarted."""
+"""A temporary mongod on loopback that can be killed and restarted."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Self
@@ -125,12 +124,6 @@ class Mongod:
     def kill(self) -> None:
         """Send SIGKILL to simulate a crash. The data is kept for `restart()`."""
         self._process.kill()
-
-    @contextmanager
-    def pause(self) -> Iterator[None]:
-        """Suspend the server within the context. Its connections stay open but get no replies."""
-        with self._process.pause():
-            yield
 
     def _command(self, directory: Path) -> list[str]:
         command = [str(self._binary), "--dbpath", str(directory)]

@@ -1,17 +1,15 @@
-"""Runs servers as child processes that can be paused and killed."""
+"""Runs servers as child processes that can be killed and restarted."""
 
 from __future__ import annotations
 
 import os
-import signal
 import socket
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
 from pathlib import Path
 
 _LOG_TAIL_LINES = 15
@@ -84,11 +82,6 @@ class Process:
             f"{self._name} is not accepting connections after {timeout:g} s:\n{self.log_tail()}"
         )
 
-    @property
-    def exit_status(self) -> int | None:
-        """The exit code, or the negated signal that ended the process. None until it has exited."""
-        return None if self._popen is None else self._popen.poll()
-
     def check_running(self) -> None:
         """Raise a `LabError` with the log tail if the process has exited."""
         if self._popen is None or self._popen.poll() is not None:
@@ -100,39 +93,11 @@ class Process:
         fatal = [line for line in lines[:-_LOG_TAIL_LINES] if '"s":"F"' in line]
         return "\n".join([*fatal, *lines[-_LOG_TAIL_LINES:]])
 
-    @contextmanager
-    def pause(self) -> Iterator[None]:
-        """Suspend the process within the context. Its connections stay open but get no replies."""
-        self._signal(signal.SIGSTOP)
-        try:
-            self._wait_until_stopped()
-            yield
-        finally:
-            self._signal(signal.SIGCONT)
-
     def kill(self) -> None:
         """Send SIGKILL to simulate a crash, and wait for the process to exit. Idempotent."""
-        self._signal(signal.SIGKILL)
         if self._popen is not None:
+            self._popen.kill()
             self._popen.wait()
-
-    def terminate(self, timeout: float) -> None:
-        """Send SIGTERM, and wait up to `timeout` seconds for the process to exit."""
-        self._signal(signal.SIGTERM)
-        if self._popen is not None:
-            self._popen.wait(timeout)
-
-    def _signal(self, number: signal.Signals) -> None:
-        if self._popen is not None:
-            self._popen.send_signal(number)
-
-    def _wait_until_stopped(self) -> None:
-        """Wait for the last thread to stop: until then, the process can still answer a request."""
-        if self._popen is None or not hasattr(os, "waitid"):  # macOS has it from Python 3.13
-            return
-        # WNOWAIT leaves an exit status for `Popen`, which may also have collected it already.
-        with suppress(ChildProcessError):
-            os.waitid(os.P_PID, self._popen.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def _run(self, started: Future[subprocess.Popen[bytes]]) -> None:
         command = list(self._command)

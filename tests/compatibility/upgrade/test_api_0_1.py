@@ -10,10 +10,10 @@ from typer.testing import CliRunner
 
 from saferetry import Failure, Settings, _deprecated
 from saferetry._cli import main
-from saferetry._demo.process import Process
 from saferetry.errors import ConfigurationError
 from tests.compatibility.upgrade import releases
 from tests.support import eventually
+from tests.support.process import Process
 from tests.support.shop import consumer_settings
 
 pytestmark = releases.uses_deprecated_api
