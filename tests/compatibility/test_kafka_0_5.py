@@ -9,32 +9,18 @@ from operator import itemgetter
 import pytest
 from bson import json_util
 
-from saferetry import MongoClient
 from saferetry.errors import SafeRetryError
 from tests.compatibility import consumer_0_4, consumer_0_5, reports_0_5, stages_0_5
 from tests.compatibility import test_kafka_0_4 as checks
 from tests.compatibility.consumer_0_2 import run_until
-from tests.compatibility.harness.brokers import restored_broker
+from tests.compatibility.harness.kafka_fixtures import database, kafka
 from tests.compatibility.harness.release import each_release_since
 from tests.compatibility.harness.stages import run_commands
 
+__all__ = ["database", "kafka"]
+
 pytestmark = pytest.mark.xdist_group("kafka_0_5")
 release = each_release_since("0.5")
-
-
-@pytest.fixture(scope="module")
-def kafka(release):
-    """One broker for all tests. Those that only read come first, and only one produces to each topic."""
-    with restored_broker(release) as broker:
-        yield broker
-
-
-@pytest.fixture
-def database(release, mongod, admin, kafka):
-    consumer_0_4.fixes.clear()
-    with release.restored(admin, kafka) as database, MongoClient(mongod.uri) as client:
-        release.connect(client)
-        yield client[database.name]
 
 
 def test_the_commands_print_what_they_did(release, database, mongod, kafka):

@@ -4,27 +4,15 @@ import datetime as dt
 
 import pytest
 
-from saferetry import MongoClient
 from tests.compatibility import consumer_0_6 as service
 from tests.compatibility import reports_0_4, stages_0_6
-from tests.compatibility.harness.brokers import restored_broker
+from tests.compatibility.harness.kafka_fixtures import database, kafka
 from tests.compatibility.harness.release import each_release_since
 from tests.support.topic_reader import read_to_end
 
+__all__ = ["database", "kafka"]
+
 release = each_release_since("0.6")
-
-
-@pytest.fixture(scope="module")
-def kafka(release):
-    with restored_broker(release) as broker:
-        yield broker
-
-
-@pytest.fixture
-def database(release, mongod, admin, kafka):
-    with release.restored(admin, kafka) as database, MongoClient(mongod.uri) as client:
-        release.connect(client)
-        yield database
 
 
 @pytest.mark.parametrize(("minutes_left", "is_reported"), [(60, False), (-60, True)], ids=["current", "expired"])

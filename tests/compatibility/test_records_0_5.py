@@ -2,31 +2,22 @@
 
 import pytest
 
-from saferetry import AsyncMongoClient, MongoClient
+from saferetry import AsyncMongoClient
 from saferetry.errors import KeyReusedError
 from tests.compatibility import handlers_0_4
 from tests.compatibility import handlers_0_5 as service
 from tests.compatibility.handlers_0_2 import confluent_message
 from tests.compatibility.handlers_0_3 import describe
 from tests.compatibility.handlers_0_5 import sent
+from tests.compatibility.harness.record_fixtures import database, no_executions_yet
 from tests.compatibility.harness.release import each_release_since, releases_since
+
+__all__ = ["database", "no_executions_yet"]
 
 RESULTS = {release: dict(release.load()["results"]) for release in releases_since("0.5")}
 CALLS = [(release, name) for release, results in RESULTS.items() for name in sorted(results.keys() - {"async"} | release.calls.keys())]
 
 release = each_release_since("0.5")
-
-
-@pytest.fixture(scope="module")
-def database(release, mongod, admin):
-    with release.restored(admin) as database, MongoClient(mongod.uri) as client:
-        release.connect(client)
-        yield database
-
-
-@pytest.fixture(autouse=True)
-def no_executions_yet(database):
-    service.executions.clear()
 
 
 @pytest.mark.parametrize(("release", "name"), CALLS, indirect=["release"], ids=str, scope="module")

@@ -2,25 +2,15 @@
 
 import pytest
 
-from saferetry import MongoClient
 from saferetry.errors import KeyReusedError
 from tests.compatibility import handlers_0_6 as service
 from tests.compatibility.handlers_0_5 import sent
+from tests.compatibility.harness.record_fixtures import database, no_executions_yet
 from tests.compatibility.harness.release import each_release_since
 
+__all__ = ["database", "no_executions_yet"]
+
 release = each_release_since("0.6")
-
-
-@pytest.fixture(scope="module")
-def database(release, mongod, admin):
-    with release.restored(admin) as database, MongoClient(mongod.uri) as client:
-        release.connect(client)
-        yield database
-
-
-@pytest.fixture(autouse=True)
-def no_executions_yet(database):
-    service.executions.clear()
 
 
 def test_a_later_message_uses_the_key_once_and_the_declined_one_stays_declined(database):

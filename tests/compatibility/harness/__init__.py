@@ -6,5 +6,6 @@ A release consists of its commit in `upgrade/releases.py`, the files `data/api_0
 - `stages_0_N` adds to what the earlier releases do when they are recorded; see `stages`.
 - `program_0_N` replaces the service of the rolling deploy.
 - `metrics_0_N` replaces the program that prints the metrics.
-- A test module with `each_release_since` also runs on the data of every later release.
+- A test module with `each_release_since` also runs on the data of every later release. It
+  imports its fixtures from `record_fixtures` or `kafka_fixtures`.
 """
