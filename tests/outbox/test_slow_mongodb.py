@@ -241,6 +241,16 @@ def test_a_replaced_log_is_noticed_after_a_hold_that_times_out(publisher, monkey
     assert publisher.received() == ["a", "b", "old", "a", "b"]
 
 
+def test_a_replaced_log_is_noticed_if_a_new_message_gets_a_held_ones_offset(publisher):
+    started(publisher)
+    publisher.publish(["old"])
+    publisher.outbox.update_many({}, {"$set": {"held": {"partition": 0, "first": 0, "last": 0}}})
+    publisher.publish(["new"])
+    with publisher.relay(**QUICK_STOP):
+        publisher.wait_until_sent()
+    assert publisher.received() == ["new", "old", "new"]
+
+
 @pytest.fixture
 def logged_app(shop, mongod):
     """An app without a socket timeout, and the log of its commands."""

@@ -164,7 +164,7 @@ class Proof:
             self._run(self._pending.delete(arrived))
         # This comes last, because it may release messages, which must not pass for arrived ones.
         for span in unproven:
-            self._add(span)
+            self._add(span, is_inherited=is_inherited)
 
     def sweep(self, keep_lease: Callable[[], None]) -> dict[Place, Document]:
         """Delete the held messages that have arrived, and return the lost ones to their queues.
@@ -294,9 +294,10 @@ class Proof:
             )
         return self._standstills[place]
 
-    def _add(self, span: Span) -> None:
+    def _add(self, span: Span, *, is_inherited: bool) -> None:
         spans = self._spans_in(span.place, create=True)
-        if not spans or spans[-1][:3] != span[:3]:  # otherwise a predecessor has held it already
+        is_held_already = is_inherited and bool(spans) and spans[-1][:3] == span[:3]
+        if not is_held_already:
             spans.append(span)
         is_new_log = len(spans) > 1 and span.first <= spans[-2].last
         if is_new_log:
