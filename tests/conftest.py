@@ -21,7 +21,7 @@ from tests.support.kafka_distribution import HAS_CONSUMER_PROTOCOL
 from tests.support.kafka_fixtures import cheap_broker, kafka, open_shop, own_kafka, protocol, shop
 from tests.support.servers import needs_server, servers_forbidden, share_fixtures
 from tests.support.sessions import abort_transactions
-from tests.support.timeouts import patient_handshakes
+from tests.support.timeouts import patient_aborts, patient_handshakes
 from tests.support.twins import mark_twins
 
 __all__ = [
@@ -30,6 +30,7 @@ __all__ = [
     "kafka",
     "open_shop",
     "own_kafka",
+    "patient_aborts",
     "patient_handshakes",
     "protocol",
     "shop",

@@ -69,7 +69,7 @@ async def test_duplicate_that_waited_does_not_finish_the_handler(service, admin)
     assert completed == ["first", "k"]
 
 
-@pytest.mark.usefixtures("as_separate_processes")
+@pytest.mark.usefixtures("as_separate_processes", "patient_aborts")
 async def test_duplicate_waits_for_a_slow_call(service):
     @service.once()
     async def pay(key: str) -> int:

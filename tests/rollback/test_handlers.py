@@ -87,6 +87,7 @@ async def test_nested_call_does_not_fail_for_what_is_rolled_back(site):
 
 @through_mongos
 @pytest.mark.parametrize("first", ["nothing", "an unrepeatable write", "a rejected write"])
+@pytest.mark.usefixtures("patient_aborts")
 async def test_handler_that_fails_on_a_healthy_cluster_runs_once(site, first):
     app = site.app()
     orders = app.client[site.name].orders

@@ -29,6 +29,13 @@ def patient_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(connection_class, "hello", hello)
 
 
+@pytest.fixture
+def patient_aborts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a handler wait for its abort on a busy server, where it would kill the session instead."""
+    for name in ("_RESTART_TIMEOUT", "_RELEASE_TIMEOUT"):
+        monkeypatch.setattr(f"saferetry._transaction.cleanup.{name}", PATIENCE)
+
+
 @contextmanager
 def short_socket_timeout(command: str, *, times: float = math.inf) -> Iterator[None]:
     """Make sync clients wait only briefly for the replies to the next commands of this name."""

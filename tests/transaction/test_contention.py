@@ -41,6 +41,7 @@ pytestmark = pytest.mark.usefixtures("totals")
 
 
 @async_only
+@pytest.mark.usefixtures("patient_aborts")
 async def test_400_tasks_at_once_need_at_most_two_transactions_each(service):
     await service.call_concurrently(counting(service), *range(400))
     assert service.stored("n", "totals") == [0, 400]

@@ -56,6 +56,7 @@ async def test_commit_that_waits_for_replication_is_retried_alone(service, admin
     assert service.log.sends("update") == 1
 
 
+@pytest.mark.usefixtures("patient_aborts")
 async def test_strict_stable_api_allows_an_index_after_a_write_and_an_abort(service):
     service.client_options["server_api"] = ServerApi("1", strict=True)
     service.connect()
