@@ -295,6 +295,7 @@ class Proof:
         return self._standstills[place]
 
     def _add(self, span: Span, *, is_inherited: bool) -> None:
+        """Note a held span. Spans of one log never overlap, but a predecessor may have held it."""
         spans = self._spans_in(span.place, create=True)
         is_held_already = is_inherited and bool(spans) and spans[-1][:3] == span[:3]
         if not is_held_already:
