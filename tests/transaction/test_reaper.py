@@ -73,6 +73,20 @@ async def test_slow_handler_finishes_beside_a_stream_of_fast_ones(service, eager
     assert service.stored("n") == [sum(calls)]
 
 
+async def test_reaped_handler_asks_for_twice_its_time(service, admin, driven_clock):
+    @service.once()
+    async def slow(key):
+        await done(service.db.c.insert_one({"_id": key}))
+        driven_clock.advance(4)
+        session = service.log.commands("insert")[0]["lsid"]
+        Context().run(admin.admin.command, "killSessions", [session])
+
+    await done(slow("k"))
+    starts = [each for each in service.log.commands() if "startTransaction" in each]
+    tags = [TransactionTag.decode(each["readConcern"]["afterClusterTime"]) for each in starts]
+    assert [tag.allowance for tag in tags] == [0, 8]
+
+
 @pytest.mark.usefixtures("as_separate_processes")
 async def test_idle_transaction_of_another_app_is_left_alone(service, proxy, admin, eager_reaper):
     service.plain_db.c.insert_one({"_id": 1, "n": 0})
