@@ -35,11 +35,12 @@ class Workload(NamedTuple):
     is_ordered: bool
 
 
+# Many short rounds cancel a drift of the machine better than a few long ones.
 WORKLOADS = {
-    "500 unordered upserts": Workload(calls=4, size=500, is_ordered=False),
+    "500 unordered upserts": Workload(calls=1, size=500, is_ordered=False),
     "500 ordered upserts": Workload(calls=1, size=500, is_ordered=True),
-    "10 unordered upserts": Workload(calls=50, size=10, is_ordered=False),
-    "10 ordered upserts": Workload(calls=25, size=10, is_ordered=True),
+    "10 unordered upserts": Workload(calls=10, size=10, is_ordered=False),
+    "10 ordered upserts": Workload(calls=5, size=10, is_ordered=True),
 }
 
 
@@ -87,7 +88,7 @@ def measure(
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.mongos", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=20, help="measurements per variant")
+    parser.add_argument("--rounds", type=int, default=100, help="measurements per variant")
     options = parser.parse_args()
     with ShardedCluster() as cluster:
         login = cluster.create_database("bench")
