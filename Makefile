@@ -1,12 +1,14 @@
 # What a newcomer runs. Needs Python 3.11 or newer and make; everything else is installed into $(VENV).
 #
 #   Every day:
+#     make check         lint, types and the core's most telling tests on a real mongod, in under a minute
 #     make test-fast     the tests that need no server, in under a minute
 #     make pytest        the tests alone: PYTEST_ARGS=tests/retry; with another driver: PYMONGO=4.17.0
-#                        with the async twins and slices that `make test` leaves out: MARKS=
+#                        with all async twins and the slices: MARKS=
 #     make lint          style, types and layers
 #     make format        formats the code, and fixes what ruff can
-#     make test          lint, types, layers, packages and the tests, on MongoDB 8.0; another series: MONGODB=7.0
+#     make test          lint, types, layers, packages and most tests, on MongoDB 8.0; another series: MONGODB=7.0
+#     make test-slow     the slow tests that it leaves out
 #     make docs          the documentation, as a site in .out/site; fails on a broken link
 #     make demo          real faults on a real mongod: what PyMongo does, what saferetry does
 #
@@ -54,8 +56,9 @@ PYTHON ?= python3
 VENV ?= .venv
 # More than there are cores, because most tests wait for a timeout or a rebalance.
 WORKERS ?= 6
-# The tests that `make test` and `make pytest` select. .ci/run also runs the others.
+# The tests that `make pytest` selects, and that `make test` and `make test-slow` share. .ci/run also runs the others.
 MARKS ?= not slice and (both_runners or not async_twin)
+AND_MARKS = $(if $(MARKS), and ($(MARKS)))
 SEED ?= 1
 TOPOLOGY ?= replica-set
 NODES ?= 1
@@ -82,7 +85,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Some tests run scripts from the same directory.
 HAS_ROOM_IN_MEMORY = $(shell grep -qs ' /dev/shm .*noexec' /proc/mounts || \
 	df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 > 8 * 1024 * 1024')
-pytest compose test-kafka test-slices test-upgrade compare: export TMPDIR ?= $(if $(HAS_ROOM_IN_MEMORY),/dev/shm,/tmp)
+pytest check-tests compose test-kafka test-slices test-upgrade compare: export TMPDIR ?= $(if $(HAS_ROOM_IN_MEMORY),/dev/shm,/tmp)
 
 export KAFKA_VERSION
 ifdef MONGODB
@@ -90,7 +93,7 @@ export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help mongod kafka agents demo test test-fast test-python test-slices test-kafka test-upgrade compare chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
+.PHONY: help mongod kafka agents demo check check-tests test test-slow test-fast test-python test-slices test-kafka test-upgrade compare chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
 .DELETE_ON_ERROR:
 
 help:
@@ -124,10 +127,20 @@ demo: $(VENV)/.lab
 mongod: $(VENV)/.dev
 	@$(BIN)/python -m saferetry._demo.binaries
 
+check: mongod
+	$(MAKE) --no-print-directory --jobs 2 --output-sync=recurse check-tests lint
+
+# docs/contributing/how-it-is-tested.md says how the list was chosen.
+check-tests:
+	$(BIN)/pytest --quiet --exitfirst @tests/check.txt
+
 # pytest comes last, so that its closing line is the last thing seen.
 test: mongod
 	$(MAKE) --no-print-directory --jobs 2 --output-sync=recurse lint packages
-	$(MAKE) --no-print-directory pytest
+	$(MAKE) --no-print-directory pytest MARKS="not slow$(AND_MARKS)"
+
+test-slow:
+	$(MAKE) --no-print-directory pytest MARKS="slow$(AND_MARKS)"
 
 test-fast: $(VENV)/.dev
 	$(BIN)/pytest -m "not server" $(PYTEST_ARGS)

@@ -21,6 +21,7 @@ from tests.support.kafka_distribution import HAS_CONSUMER_PROTOCOL
 from tests.support.kafka_fixtures import cheap_broker, kafka, open_shop, own_kafka, protocol, shop
 from tests.support.servers import needs_server, servers_forbidden, share_fixtures
 from tests.support.sessions import abort_transactions
+from tests.support.slow import mark_slow
 from tests.support.timeouts import patient_aborts, patient_handshakes
 from tests.support.twins import mark_twins
 
@@ -132,8 +133,9 @@ def reset_backlog_gauges() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark twins and the tests that use servers; deselect those that only another target runs."""
+    """Mark twins, slow tests and those with servers; deselect what only another target runs."""
     mark_twins(items)
+    mark_slow(items)
     for item in items:
         has_broker = {"kafka", "own_kafka"}.intersection(getattr(item, "fixturenames", ()))
         if has_broker or item.get_closest_marker("apache_kafka"):

@@ -17,8 +17,24 @@ concurrency:
   cancel-in-progress: true
 
 jobs:
+  check:
+    name: make check
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: make check MONGODB=8.0
+
   make:
     name: Python ${{ matrix.python }}, make ${{ matrix.make }}
+    needs: check
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     strategy:
@@ -26,11 +42,11 @@ jobs:
       matrix:
         include:
           # Each Python
-          - {python: "3.11", make: test MONGODB=8.0}
-          - {python: "3.12", make: test MONGODB=8.0}
-          - {python: "3.13", make: test MONGODB=8.0}
-          - {python: "3.14", make: test MONGODB=8.0}
-          - {python: "3.15", make: demo test MONGODB=8.0}
+          - {python: "3.11", make: test test-slow MONGODB=8.0}
+          - {python: "3.12", make: test test-slow MONGODB=8.0}
+          - {python: "3.13", make: test test-slow MONGODB=8.0}
+          - {python: "3.14", make: test test-slow MONGODB=8.0}
+          - {python: "3.15", make: demo test test-slow MONGODB=8.0}
           # Each MongoDB, with the async twins and the slices
           - {python: "3.11", make: matrix VERSIONS=6.0}
           - {python: "3.12", make: matrix VERSIONS=7.0}
@@ -79,4 +95,4 @@ jobs:
         with: {distribution: temurin, java-version: "17"}
       - run: make constraints
       - run: git diff constraints.txt
-      - run: make test test-kafka docs MONGODB=8.0
+      - run: make test test-slow test-kafka docs MONGODB=8.0

@@ -31,7 +31,7 @@ def patient_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def patient_aborts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let a handler wait for its abort on a busy server, where it would kill the session instead."""
+    """Let a handler wait for its abort on a busy server, instead of killing the session."""
     for name in ("_RESTART_TIMEOUT", "_RELEASE_TIMEOUT"):
         monkeypatch.setattr(f"saferetry._transaction.cleanup.{name}", PATIENCE)
 

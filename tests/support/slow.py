@@ -1,0 +1,59 @@
+"""The tests that `make test` leaves to `make test-slow`, because they take much of its time.
+
+`pytest --durations=50` finds candidates. Each subject keeps its quicker tests in `make test`.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+# The beginnings of test IDs, below `tests/`.
+SLOW = (
+    # They start a replica set of three, or restart a server.
+    "rollback/",
+    "cli/test_arbiter.py",
+    "idempotency/test_replication_lag.py",
+    "transaction/test_rolled_back_errors.py",
+    # They keep a sharded cluster busy, or wait for it.
+    "sharded/test_batches.py",
+    "sharded/test_buffered_writes.py",
+    "sharded/test_doctor.py",
+    "sharded/test_documented_sharding.py",
+    "sharded/test_lost_mongos.py",
+    "sharded/test_reordering.py",
+    "sharded/test_replay_order.py",
+    "sharded/test_slow_server.py",
+    "sharded/test_stuck_server.py",
+    "sharded/test_transactions.py",
+    # They make hundreds of calls each.
+    "consumer/test_arbitrary_payloads.py",
+    "equivalence/",
+    "idempotency/test_infrastructure_errors.py::test_every_named_code",
+    "retry/model/",
+    "transaction/test_bulk_rejections.py",
+    "transaction/test_contention.py",
+    "transaction/test_queue_lifetime.py",
+    "values/test_properties.py",
+    # They start many processes.
+    "cli/test_run.py",
+    "compatibility/upgrade/test_api_0_1.py",
+    "consumer/test_redrive.py",
+    "driver/test_altered_driver.py",
+    "ecosystem/test_gevent.py",
+    "ecosystem/test_recipes.py",
+    "identity/test_loaded_twice.py",
+    # They start and stop many consumers.
+    "cli/test_seek.py",
+    "compatibility/test_kafka_",
+    "consumer/test_failures.py",
+    "consumer/test_offsets.py",
+    "consumer/test_start.py",
+    "logins/test_rejections.py",
+)
+
+
+def mark_slow(items: list[pytest.Item]) -> None:
+    """Add the marker `slow` to the tests of the list."""
+    for item in items:
+        if item.nodeid.removeprefix("tests/").startswith(SLOW):
+            item.add_marker("slow")
