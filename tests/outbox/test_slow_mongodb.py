@@ -98,6 +98,18 @@ def started(publisher):
     )
 
 
+def lose_next_reply(monkeypatch, name):
+    """Let the next call of this method of `PendingMessages` take effect, and then time out."""
+    write = getattr(PendingMessages, name)
+
+    def write_without_reply(*args):
+        yield from write(*args)
+        monkeypatch.setattr(PendingMessages, name, write)
+        raise NetworkTimeout("timed out")
+
+    monkeypatch.setattr(PendingMessages, name, write_without_reply)
+
+
 def is_empty(publisher):
     return lambda: not publisher.outbox.find_one()
 
@@ -200,13 +212,7 @@ def test_a_release_that_times_out_is_completed_before_anything_is_sent(
 
 
 def test_a_release_in_a_replaced_log_that_times_out_keeps_the_order(open_shop, monkeypatch):
-    def release_without_reply(*args):
-        yield from release(*args)
-        monkeypatch.setattr(PendingMessages, "release", release)
-        raise NetworkTimeout("timed out")
-
-    release = PendingMessages.release
-    monkeypatch.setattr(PendingMessages, "release", release_without_reply)
+    lose_next_reply(monkeypatch, "release")
     shorten_backoff(monkeypatch, 0.1, "RELAY")
     publisher = Publisher(open_shop(partitions=2))
     started(publisher)
@@ -224,13 +230,7 @@ def test_a_release_in_a_replaced_log_that_times_out_keeps_the_order(open_shop, m
 
 
 def test_a_replaced_log_is_noticed_after_a_hold_that_times_out(publisher, monkeypatch):
-    def hold_without_reply(*args):
-        yield from hold(*args)
-        monkeypatch.setattr(PendingMessages, "hold", hold)
-        raise NetworkTimeout("timed out")
-
-    hold = PendingMessages.hold
-    monkeypatch.setattr(PendingMessages, "hold", hold_without_reply)
+    lose_next_reply(monkeypatch, "hold")
     started(publisher)
     publisher.publish(["old"])
     # In the new log, the next two messages take the offsets 0 and 1.

@@ -57,13 +57,7 @@ class Proxy(demo.Proxy):
     - "refuse_hello": `hello` gets no reply; other commands on established connections do.
     - "refuse_new": every n-th new connection (`every`) is closed, as some load balancers do.
 
-    Drop a reply twice (`times=2`), or the driver's own retry hides the fault. Compressed messages
-    are forwarded without being parsed.
-
-    Attributes:
-        port: The port that the proxy listens on.
-        hits: The number of per-command faults injected since the proxy was last configured. A
-            fault on a reply counts only if the reply has `ok: 1`.
+    The base class describes the attributes, and why a reply must be dropped twice.
 
     Example:
         with Proxy(mongod.port, command="insert", times=2) as proxy:
