@@ -12,7 +12,7 @@ from pymongo.errors import PyMongoError
 from saferetry._base.error_codes import Code, classify
 from tests.support import eventually
 from tests.support.driving import done
-from tests.support.failpoints import fail_command, failpoint, hold_updates
+from tests.support.failpoints import fail_command, hold_updates, times_fired
 from tests.support.service import sync_only
 from tests.support.store import short_backoff
 
@@ -31,21 +31,27 @@ def _prices(service, shard):
 
 
 @pytest.fixture
-def failover(cluster):
+def failover(cluster, service):
     """A context manager in which mongos repeats one command on shard "a", as after a failover.
 
     With the error of a stepdown, it would first wait ten seconds for news of the shard's primary.
+    The appName keeps the servers' own updates, such as of their sessions, from using up the fault.
     """
 
     @contextmanager
     def fail_after_writing():
-        data = {
-            "failCommands": ["update", "bulkWrite"],
-            "failInternalCommands": True,
-            "writeConcernError": {"code": 262, "errmsg": "ExceededTimeLimit"},
-        }
-        with failpoint(cluster.shard_admins["a"], "failCommand", data, times=1):
+        shard = cluster.shard_admins["a"]
+        fired_before = times_fired(shard)
+        with fail_command(
+            shard,
+            app_name=service.app.name,
+            commands=["update", "bulkWrite"],
+            times=1,
+            failInternalCommands=True,
+            writeConcernError={"code": 262, "errmsg": "ExceededTimeLimit"},
+        ):
             yield
+        assert times_fired(shard) == fired_before + 1
 
     return fail_after_writing
 
@@ -58,9 +64,10 @@ def prices(service, name="c"):
     return [each["n"] for each in service.plain_db[name].find().sort("k")]
 
 
-def test_mongos_reorders_the_operations_of_plain_pymongo(service, failover):
-    with failover():
-        service.plain_db.c.bulk_write([set_to(ON_A, 5), set_to(ON_A, 7)])
+def test_mongos_reorders_the_operations_of_plain_pymongo(service, cluster, login, failover):
+    uri = cluster.uri(router=0)
+    with pymongo.MongoClient(uri, appName=service.app.name, **login) as client, failover():
+        client[service.db.name].c.bulk_write([set_to(ON_A, 5), set_to(ON_A, 7)])
     assert prices(service) == [5, 5, 5]
 
 
