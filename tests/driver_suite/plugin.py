@@ -65,6 +65,18 @@ def pytest_runtest_setup() -> None:
         multi_write._failures.clear()
 
 
+@pytest.fixture(autouse=True)
+def _short_retry_budget(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the test in which no write finds a primary end by itself, instead of timing out.
+
+    pytest's timeout is an exception from a signal handler. An event loop can swallow it together
+    with a task's wake-up, after which the test never ends.
+    """
+    is_retrying = "SAFERETRY_RETRY_MS" not in os.environ
+    if is_retrying and request.node.name == "test_retry_timeout_raises_original_error":
+        monkeypatch.setenv("SAFERETRY_RETRY_MS", "500")
+
+
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
     """Log the outcome of each test and subtest immediately, in case the run is interrupted."""
     if report.failed or (report.passed and report.when == "call"):
