@@ -18,6 +18,7 @@ from saferetry._transaction.budget import RetryBudget
 from saferetry._transaction.queues import QUEUES, Caller
 from saferetry._transaction.sender import StatementSender
 from saferetry.testing import feed_async, make_message
+from tests.support.clock import shorten_backoff
 from tests.support.driving import done
 from tests.support.queues import INCREMENT, counting, increment, locked_elsewhere, totals
 
@@ -65,7 +66,9 @@ def locked_for(service, driven_clock, monkeypatch):
 
 @pytest.fixture
 def short_periods(monkeypatch):
+    """Shorten the warning's periods, and the pauses too, so that no pause can fill a period."""
     monkeypatch.setattr("saferetry._idempotency.crowding._PERIOD", 1.0)
+    shorten_backoff(monkeypatch, 1 / 16, "WRITE_CONFLICT")
 
 
 def consumer_for(service, mode, work):
