@@ -1,6 +1,7 @@
 """Calls that wait for documents which another process has locked, on the driven clock."""
 
 import logging
+import random
 from collections import Counter
 from contextlib import ExitStack, contextmanager
 from unittest import mock
@@ -110,8 +111,9 @@ def crowding_warnings(caplog):
 
 @pytest.mark.parametrize("mode", ["poll", *TOPIC_MODES])
 async def test_call_that_has_waited_long_tries_five_to_eight_times_a_second(
-    service, driven_clock, locked_for, mode
+    service, driven_clock, locked_for, monkeypatch, mode
 ):
+    monkeypatch.setattr("tenacity.wait.random", random.Random(0))  # eight is a bound on the mean
     deliver = consumer_for(service, mode, lambda: increment(service))
     with locked_for(7):
         await deliver(1)
