@@ -6,9 +6,11 @@ that is still open looks its name up again every minute. No query reaches a real
 
 from __future__ import annotations
 
+import socket
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import dns.asyncresolver
 import dns.message
@@ -22,6 +24,7 @@ _DOMAIN = "0.0.1"
 _TTL_SECONDS = 60
 
 _names: dict[str, SrvName] = {}
+_system_getaddrinfo = socket.getaddrinfo
 
 
 class SrvName:
@@ -52,6 +55,7 @@ class SrvName:
         _names[host] = self
         dns.resolver.resolve = _resolve
         dns.asyncresolver.resolve = _resolve_async
+        socket.getaddrinfo = _getaddrinfo
 
     @contextmanager
     def failing(
@@ -91,3 +95,10 @@ async def _resolve_async(
     query_name: str, record_type: str, **_options: object
 ) -> dns.resolver.Answer:
     return _resolve(query_name, record_type)
+
+
+def _getaddrinfo(host: Any, *args: Any, **kwargs: Any) -> Any:
+    """Answer that an SRV name has no address of its own."""
+    if host in _names:
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+    return _system_getaddrinfo(host, *args, **kwargs)
