@@ -130,8 +130,8 @@ class _RetryingClientMixin(ClientHooks):
                 # Whatever runs during the statement stays outside: signal handlers, command
                 # listeners and key vault lookups.
                 return binding.run_outside_transaction(statement, operation.client)
-            if not _is_write_outside_transaction(operation):
-                return operation.send()
+            if not (_is_write_outside_transaction(operation) or self._saferetry.settings.disabled):
+                return operation.send_with_backoff()
         if (
             self._saferetry.settings.disabled
             or operation.session is None

@@ -18,7 +18,8 @@ from saferetry._driver.explicit_session import ExplicitSession
 from saferetry._driver.operation import Operation
 from saferetry._driver.resend import Answers, Resend, UnsafeResendError
 from saferetry._driver.session import CommandObserver
-from saferetry._driver.types import Address, AnyClient, AnySession, Document
+from saferetry._driver.timeout_retries import TimeoutBackoff
+from saferetry._driver.types import Address, AnySession, Document
 
 # The codes of the retryable reads and writes specifications. Errors of reads carry no label.
 RETRYABLE_CODES: frozenset[int] = helpers_shared._RETRYABLE_ERROR_CODES
@@ -27,7 +28,7 @@ RETRYABLE_CODES: frozenset[int] = helpers_shared._RETRYABLE_ERROR_CODES
 ResendGuard = Callable[[Resend], Steps[None]]
 
 
-class DriverAttempt:
+class DriverAttempt(TimeoutBackoff):
     """Mixin for PyMongo's `_ClientConnectionRetryable`; create one with `new_attempt`.
 
     Attributes:
@@ -50,7 +51,6 @@ class DriverAttempt:
     _had_txn_number = False
 
     # The driver's attributes.
-    _client: AnyClient
     _session: Any
     _bulk: Any
     _func: Any
@@ -78,7 +78,8 @@ class DriverAttempt:
 
     def select_server(self) -> Any:
         """Wait until a suitable server is known; the async client returns an awaitable."""
-        return self._get_server()
+        self.was_sent = False
+        return super().select_server()
 
     def prepare_resend(self, error: PyMongoError) -> None:
         """Make the next `run` a single attempt at the same command, with the same `txnNumber`."""
@@ -107,7 +108,7 @@ class DriverAttempt:
 
     def _get_server(self) -> Any:
         self.was_sent = False
-        return super()._get_server()  # type: ignore[misc]  # mixin
+        return super()._get_server()
 
     def _send_write(self, session: AnySession, conn: Any, is_retryable: bool) -> Any:  # noqa: FBT001
         # PyMongo 4.9 to 4.20 omits the txnNumber while another thread's error has the server

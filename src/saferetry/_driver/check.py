@@ -32,11 +32,11 @@ _BACKEND_NAMES = {
         "_send_cluster_time _process_response _init_kwargs _loop "
         "_init_background _topology _retry_policy _select_server _get_topology "
         "_retryable_write _retryable_read _conn_for_writes _close_cursor_now _close_cursor_soon "
-        "_closed"
+        "_closed _encrypter"
     ),
     "mongo_client:_ClientConnectionRetryable": (
         "run _get_server _client _session _bulk _func _is_read _retryable _retrying "
-        "_attempt_number _last_error"
+        "_attempt_number _last_error _max_retries"
     ),
     "mongo_client:_EmptyServerSession": "dirty mark_dirty started_retryable_write",
     "client_session:{}ClientSession": (

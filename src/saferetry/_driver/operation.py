@@ -15,6 +15,7 @@ from pymongo.errors import PyMongoError
 from pymongo.message import _GetMore, _Query
 
 from saferetry._base.steps import Steps
+from saferetry._driver.backend import backend_of
 from saferetry._driver.bulk import Bulk, ClientBulk, CollectionBulk, Namespace
 from saferetry._driver.closures import captured, rebind
 from saferetry._driver.removal import (
@@ -24,6 +25,8 @@ from saferetry._driver.removal import (
     removal_by_drop,
     removal_by_rename,
 )
+from saferetry._driver.timeout_retries import send_with_backoff
+from saferetry._driver.timeouts import enclosing_timeout
 from saferetry._driver.types import AnyClient, AnyCollection, AnySession
 
 # What the driver raises when it cannot encode a command or decode a reply.
@@ -207,6 +210,12 @@ class Operation:
     def send(self) -> Any:
         """Run it as plain PyMongo would; the async client returns an awaitable."""
         return self._driver_send(**self._arguments)
+
+    def send_with_backoff(self) -> Any:
+        """Run it like `send`, but pause between the driver's retries under a timeout."""
+        if enclosing_timeout() is None and self.client.options.timeout is None:
+            return self.send()
+        return backend_of(self.client).run(send_with_backoff(self.client, self._arguments))
 
     def send_without_session(self) -> Any:
         """Run it like `send`, but outside its session and transaction."""

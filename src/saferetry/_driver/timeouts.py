@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 
 import pymongo
 from pymongo import _csot
 
 from saferetry._base.deadline import expiry, time_left
+from saferetry._driver.types import AnyClient
 
 _SHORTEST_TIMEOUT = 0.001  # seconds; to the driver, 0 means no timeout
 
@@ -18,6 +19,17 @@ enclosing_timeout: Callable[[], float | None] = _csot.get_timeout
 
 # The seconds that the enclosing `pymongo.timeout` has left, or None.
 remaining_timeout: Callable[[], float | None] = _csot.remaining
+
+
+def clients_timeout(client: AnyClient) -> AbstractContextManager[None]:
+    """Apply the client's `timeoutMS` to a block, unless a `pymongo.timeout` overrides it."""
+    return pymongo.timeout(client.options.timeout) if enclosing_timeout() is None else nullcontext()
+
+
+def available_time() -> float:
+    """Return the seconds that `pymongo.timeout` and the deadline leave; infinite without either."""
+    remaining = remaining_timeout()
+    return min(time_left(), math.inf if remaining is None else max(remaining, 0.0))
 
 
 def is_under_applications_timeout() -> bool:
@@ -42,8 +54,7 @@ def share_of_timeout(share: float, *, at_most: float = math.inf) -> AbstractCont
         share: the fraction of what the enclosing `pymongo.timeout` and the deadline leave.
         at_most: a limit in seconds; required unless one of those applies.
     """
-    remaining = remaining_timeout()
-    seconds = share * min(time_left(), math.inf if remaining is None else remaining)
+    seconds = share * available_time()
     return pymongo.timeout(max(min(seconds, at_most), _SHORTEST_TIMEOUT))
 
 

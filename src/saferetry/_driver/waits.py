@@ -1,6 +1,6 @@
 """Makes the driver's own timeouts end by the deadline, and lets a resend wait longer.
 
-`pymongo.timeout` cannot do this. Under it the driver retries without backoff, ignores the socket
+`pymongo.timeout` cannot do this. Under it the driver does all retrying, ignores the socket
 timeout, overwrites the application's `maxTimeMS` and sets one on `update_many`. Instead, the
 objects from which the driver reads its timeouts get subclasses that consult the deadline.
 """

@@ -21,7 +21,7 @@ class ClientState:
 
     Attributes:
         settings: the client's settings.
-        retry_seconds: how long one command is retried.
+        retry_seconds: how long a read is retried, or a write that has not been sent yet.
         socket_timeout: seconds; 0 if there is none, or if retries are switched off.
         has_wait_queue_timeout: whether `waitQueueTimeoutMS` is set.
         poll_settings: gives calls their shares of the poll interval; None without those settings.

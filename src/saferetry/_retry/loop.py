@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from contextlib import nullcontext
 from functools import cached_property
 from typing import Any, NoReturn, cast
 
@@ -43,7 +42,7 @@ from saferetry._driver.connection import Connection
 from saferetry._driver.operation import CODEC_ERRORS, Operation
 from saferetry._driver.resend import Resend, UnsafeResendError
 from saferetry._driver.session import CommandObserver, mark_dirty
-from saferetry._driver.timeouts import enclosing_timeout, remaining_timeout
+from saferetry._driver.timeouts import clients_timeout, remaining_timeout
 from saferetry._driver.topology import STANDALONE_REMEDY
 from saferetry._driver.types import Address, AnySession, Command, Document
 from saferetry._retry.client_state import ClientState
@@ -100,23 +99,23 @@ class RetryLoop(CommandObserver):
         self._operation = operation
         self._session = session
         self._client_state = state
-        self._attempt = new_attempt(operation, self, self._make_resend_safe)
         if operation.bulk is not None:
             self._multi_write = MultiWrite(operation)
 
     def run(self) -> Steps[Any]:
         """Run the operation and return its result."""
         timeout = self._operation.client.options.timeout
-        return self._run() if timeout is None else self._run_within(timeout)
+        return self._run() if timeout is None else self._run_within_timeout()
 
-    def _run_within(self, timeout: float) -> Steps[Any]:
-        """Apply the client's `timeoutMS`, unless a `pymongo.timeout` overrides it."""
-        with pymongo.timeout(timeout) if enclosing_timeout() is None else nullcontext():
+    def _run_within_timeout(self) -> Steps[Any]:
+        with clients_timeout(self._operation.client):
             return (yield from self._run())
 
     def _run(self) -> Steps[Any]:
         if self._client_state.unreleased:
             yield from kill_unreleased(self._operation.client)
+        # Only now, because the driver chooses its number of retries by the timeout in force.
+        self._attempt = new_attempt(self._operation, self, self._make_resend_safe)
         self._limit = TimeLimit(0.0)
         # Under `pymongo.timeout` or `timeoutMS`, the driver retries and limits by itself.
         if remaining_timeout() is None:
@@ -204,6 +203,9 @@ class RetryLoop(CommandObserver):
         if not is_resend:  # each batch of a bulk write has its own deadline
             self._txn_number = txn_number
             self._first_sent = now
+            if is_retryable and self._retry_seconds:
+                # However short `serverSelectionTimeoutMS` is: giving up leaves the outcome unknown.
+                self._retry_seconds = self._client_state.settings.retry_ms / 1000
             self._deadline = now + self._retry_seconds
         elif now - self._last_sent >= MAX_TIME_RATIO * self._limit.socket_timeout:
             self._allow_for_timeouts()  # the driver's own retry hides the first one
