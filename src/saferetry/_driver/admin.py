@@ -27,6 +27,23 @@ class _WithoutStrictApi(CommandObserver):
         pass
 
 
+class _WithoutEncryption:
+    """Stands in for a client, because automatic encryption refuses `$currentOp`."""
+
+    _encrypter = None
+
+    def __init__(self, client: AnyClient) -> None:
+        self._client = client
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._client, name)
+
+
+def encrypts_commands(client: AnyClient) -> bool:
+    """Return whether a client passes its commands through automatic encryption."""
+    return client._encrypter is not None and not client._encrypter._bypass_auto_encryption
+
+
 def admin_command(
     client: AnyClient, command: Document, address: Address | None = None
 ) -> Steps[Document]:
@@ -34,30 +51,36 @@ def admin_command(
 
     Args:
         client: a saferetry client.
-        command: the command.
+        command: the command. It is never encrypted, so it must hold no data of the application.
         address: the server; by default the primary or any mongos.
     """
-    session = client.start_session(causal_consistency=False)
+    session: Any = client.start_session(causal_consistency=False)
     observe(session, _WithoutStrictApi())
+    if encrypts_commands(client):
+        session._client = _WithoutEncryption(client)
     try:
-        return (yield from command_in_session(session, command, address))
+        return (yield from _run_command(client, session, command, address))
     finally:
         # `end_session` would be a step, which a generator that is being closed cannot take.
         client._return_server_session(session._server_session)
 
 
-def command_in_session(
-    session: AnySession, command: Document, address: Address | None = None
+def command_in_session(session: AnySession, command: Document) -> Steps[Document]:
+    """Run a command once on `admin`, in the session's transaction."""
+    return _run_command(session.client, session, command, None)
+
+
+def _run_command(
+    client: Any, session: AnySession, command: Document, address: Address | None
 ) -> Steps[Document]:
     """Run a command once on `admin`, bypassing saferetry's dispatch.
 
     It uses the default codec, with which session ids survive a round trip whatever the client's
     UUID representation.
     """
-    client: Any = session.client
 
     def send(_session: AnySession, _server: object, conn: Any, _preference: object) -> Any:
-        return conn.command("admin", dict(command), session=session, client=client)
+        return conn.command("admin", dict(command), session=session, client=session.client)
 
     reply: Document = yield partial(
         super(ClientHooks, client)._retry_internal,

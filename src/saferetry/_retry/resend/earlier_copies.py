@@ -24,7 +24,7 @@ from saferetry._base import backoff
 from saferetry._base.deadline import bounded_sleep
 from saferetry._base.error_codes import classify
 from saferetry._base.steps import Steps
-from saferetry._driver.admin import admin_command
+from saferetry._driver.admin import admin_command, encrypts_commands
 from saferetry._driver.resend import Resend, UnsafeResendError
 from saferetry._driver.timeouts import remaining_timeout, share_of_timeout
 from saferetry._driver.types import Address, AnyClient, Command
@@ -50,9 +50,7 @@ def check_no_copy_is_running(resend: Resend) -> Steps[None]:
         else:
             del resend.earlier_routers[address]
     if resend.earlier_routers:
-        # Under `timeoutMS` the driver retries without a backoff. Any other network error would make
-        # it close all its connections to the server.
-        yield bounded_sleep(backoff.OPERATION.after(1))
+        # Any other network error would make the driver close all its connections to the server.
         raise NetworkTimeout("a mongos was still running an earlier send of this write")
 
 
@@ -63,12 +61,14 @@ def _is_running_on(address: Address, resend: Resend) -> Steps[bool | None]:
     operations = {"localOps": True, "idleSessions": False}  # mongos lists ended transactions too
     pipeline = [{"$currentOp": operations}, {"$match": query}, {"$count": "copies"}]
     command: Command = {"aggregate": 1, "pipeline": pipeline, "cursor": {}}
-    if address == resend.connection.address:  # its pool may have no second connection
+    client = resend.operation.client
+    # The resend's own connection comes first, because its pool may have no second one.
+    if address == resend.connection.address and not encrypts_commands(client):
         with suppress(UnsafeResendError):  # as under the strict Stable API
             reply = yield from resend.probe("admin", command, same_txn_number=False)
             return bool(reply["cursor"]["firstBatch"])
     with share_of_timeout(0.5, at_most=_MAX_LOOKUPS * _LOOKUP_TIMEOUT):
-        return (yield from _finds_copy(resend.operation.client, command, address))
+        return (yield from _finds_copy(client, command, address))
 
 
 def _finds_copy(client: AnyClient, command: Command, address: Address) -> Steps[bool | None]:
