@@ -23,6 +23,7 @@ from saferetry._base.deadline import (
 from saferetry._base.validation import is_positive_int, require
 from saferetry._driver.types import AnyClient
 from saferetry._retry.client_state import state_of
+from saferetry._retry.compat_hooks import compat_hooks
 from saferetry._retry.deadlines.poll_share import CurrentPoll
 from saferetry.client import require_own_client
 from saferetry.errors import ConfigurationError
@@ -107,10 +108,12 @@ class Budget:
 class PollBudget:
     """Ends the MongoDB work for one poll's messages before the next poll is due. Thread-safe.
 
-    After `start`, each decorated call in that thread or task takes one message's share as its
-    deadline, and so does each operation outside a handler. A batch takes a share for each message,
-    and a bulk write for each operation. `with budget():` takes one share for a whole block, in any
-    thread. Time that a message does not use goes to the later ones.
+    After `start`, each decorated call in that thread or task counts as one message, and so does
+    each operation outside a handler. A batch counts as its messages, and a bulk write as its
+    operations. `with budget():` makes a whole block count as one message, in any thread.
+
+    A call may use what is left of 90% of the interval, except for up to half an even share for each
+    later message. One call can therefore wait for an election, however many messages the poll has.
 
     Args:
         max_poll_interval_ms: the consumer's `max.poll.interval.ms`; by default from the settings.
@@ -206,12 +209,13 @@ class PollBudget:
         self._poll.stop()
 
     def __call__(self, argument: object = None) -> Budget:  # noqa: ARG002 - the message, if any
-        """Take the next message's share.
+        """Take the next message's time.
 
         Raises:
             ConfigurationError: the budget is not started.
         """
-        seconds = self._poll.take_for_block()
+        # The handlers of release 0.1 take their budgets here, and keep that release's arithmetic.
+        seconds = self._poll.take_for_block(uses_reserve=compat_hooks.operations_take_shares)
         budget = Budget(seconds, executions=self.executions, clock=self._clock)
         budget._source = self._poll
         return budget

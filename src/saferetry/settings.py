@@ -97,9 +97,9 @@ class Settings(metaclass=_aliases.AcceptsNewNames):
         keep_days: how long idempotency records are kept. It must exceed the topic's retention and
             the redelivery period of any queue.
         max_poll_interval_ms: the `max.poll.interval.ms` of your own consumer loop. If it or
-            `max_poll_records` is set, a call gets 90% of the interval divided by the records, for
-            each message of a batch or operation of a bulk write. 0 means unset, and then counts as
-            Kafka's default of 300,000.
+            `max_poll_records` is set, the calls for one poll share 90% of the interval. Half of
+            that time is divided among the records, and the rest is a reserve for calls that must
+            wait. 0 means unset, and then counts as Kafka's default of 300,000.
         max_poll_records: how many messages one poll can return. 0 means unset, and counts as 1.
         disabled: switches off the client's retries, `maxTimeMS` and refusals. Handlers stay
             idempotent, because completed work would otherwise be repeated.

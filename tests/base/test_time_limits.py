@@ -52,10 +52,10 @@ def test_deadline_grows_with_its_shares_until_it_has_stopped_work(driven_clock):
     settings = PollSettings(Settings(max_poll_interval_ms=100_000, max_poll_records=10))
     deadline = Deadline(math.inf, share=Share.take(settings, 1))
     with deadline:
-        assert time_left() == 8.5
+        assert time_left() == 49
         deadline.allow_for(3)
-        assert time_left() == 26.5
-        driven_clock.advance(26.5)
+        assert time_left() == 58
+        driven_clock.advance(58)
         with pytest.raises(DeadlineExceededError, match="poll settings"):
             check_deadline()
         deadline.allow_for(10)
@@ -115,7 +115,7 @@ def test_public_budgets_follow_the_clock(driven_clock):
     poll = PollBudget(100_000, 3)
     copy_context().run(poll.start)  # so that it limits no later test
     driven_clock.advance(6)
-    assert (budget.remaining(), poll().remaining()) == (4, 28)
+    assert (budget.remaining(), poll().remaining()) == (4, 54)
 
 
 def max_time_of(limit, command):

@@ -449,14 +449,14 @@ def test_function_that_may_get_a_message_is_accepted(annotation):
 
 
 @pytest.mark.parametrize("key", [None, "key"])
-async def test_batch_gets_a_poll_share_for_each_message(service, monkeypatch, key):
+async def test_batch_gets_a_poll_share_for_each_message(service, monkeypatch, driven_clock, key):
     monkeypatch.setenv("SAFERETRY_MAX_POLL_INTERVAL_MS", "100000")
-    monkeypatch.setenv("SAFERETRY_MAX_POLL_RECORDS", "1000")  # 90 ms for each
+    monkeypatch.setenv("SAFERETRY_MAX_POLL_RECORDS", "1000")  # 45 ms for each, and 45 s in reserve
     service.connect()
 
     @service.once(key)
     async def write(batch, key="a"):
-        await done(service.sleep(0.3))
+        driven_clock.advance(60)
         await service.insert(1)
 
     await done(write(messages(*range(500))))

@@ -69,6 +69,9 @@ class ShareSource(Protocol):
             earlier: what the same call has taken before.
         """
 
+    def count_as_ended(self, share: Share) -> None:
+        """Note that the call with this share has just ended, in whatever way."""
+
     def count_as_lost(self, share: Share) -> None:
         """Note that the call with this share has just failed for lack of MongoDB or of time."""
 
@@ -135,6 +138,8 @@ class Deadline(AbstractContextManager[None]):
     def __exit__(self, _type: object, exc: BaseException | None, _traceback: object) -> None:
         self.has_ended = True
         current_deadline.reset(self._token)
+        if self._share is not None:
+            self._share.source.count_as_ended(self._share)
         if isinstance(exc, PyMongoError) and classify(exc).is_infrastructure:
             self.explain(exc)
             if self._share is not None:
@@ -173,7 +178,8 @@ class Deadline(AbstractContextManager[None]):
             return f"saferetry: {earliest._explanation}"
         return (
             f"saferetry: {share.source.explanation} (the call had {share.seconds:.3g} s for "
-            f"{share.units} of the poll's messages or operations)"
+            f"{share.units} of the poll's messages or operations, including what earlier calls "
+            "had left of its reserve)"
         )
 
     def explain(self, exc: PyMongoError) -> None:

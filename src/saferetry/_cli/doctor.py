@@ -239,7 +239,7 @@ def _check_retryable_writes(client: MongoClient[_Document]) -> Finding:
 
 def _check_timeouts(client: MongoClient[_Document]) -> Finding:
     options = client.options
-    if options.timeout is not None:
+    if options.timeout:  # 0 means no limit
         return Finding("waiting", f"timeoutMS limits each operation to {options.timeout:g} s")
     socket_timeout = options.pool_options.socket_timeout
     if not socket_timeout:
@@ -551,7 +551,7 @@ def _code_name(error: Exception) -> str | None:
 def _describe_operation(client: AnyClient, socket_timeout: float) -> str:
     """Describe the worst case of one command without a deadline."""
     retrying = max(
-        state_of(client).retry_seconds,
+        state_of(client).settings.retry_ms / 1000,  # a write that was sent gets all of it
         MIN_SOCKET_TIMEOUTS * socket_timeout,
         client.options.server_selection_timeout,
     )
@@ -569,8 +569,10 @@ def _describe_poll(client: AnyClient) -> str:
     if (poll := state.poll_settings) is not None:
         return (
             f"({poll.interval:g} s - {POLL_MARGIN:.0%}) / {poll.records} records = "
-            f"{poll.seconds_for(1):g} s for each call, for each message of a batch and for each "
-            f"operation of a bulk write, up to {poll.seconds_for(poll.records):g} s"
+            f"{poll.seconds_for(1):g} s as the share of each call, each message of a batch and "
+            f"each operation of a bulk write, up to {poll.seconds_for(poll.records):g} s. Half of "
+            f"each share goes into a reserve of {poll.reserve:g} s, so one call may wait for "
+            f"{poll.kept + poll.reserve:g} s, and later ones then get {poll.kept:g} s"
         )
     interval = DEFAULT_POLL_INTERVAL_MS / 1000
     budget = settings.handler_retry_ms / 1000

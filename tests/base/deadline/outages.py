@@ -22,6 +22,12 @@ FAULTS: dict[str, dict[str, Any]] = {
 }
 
 
+def set_poll_limits(monkeypatch: pytest.MonkeyPatch, interval_ms: int, records: int) -> None:
+    """Set the poll settings for the clients that are created from now on."""
+    monkeypatch.setenv("SAFERETRY_MAX_POLL_INTERVAL_MS", str(interval_ms))
+    monkeypatch.setenv("SAFERETRY_MAX_POLL_RECORDS", str(records))
+
+
 @contextmanager
 def outage(service: Service, kind: str) -> Iterator[None]:
     """Inject one of `FAULTS` or "silence", and afterwards end any transaction that is left."""

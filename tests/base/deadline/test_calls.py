@@ -60,7 +60,7 @@ async def test_call_ends_at_the_deadline_and_can_be_repeated(service, never, kin
 @pytest.mark.parametrize("source", ["timeout", "settings"])
 async def test_deadline_covers_server_selection(service, monkeypatch, source):
     if source == "settings":
-        monkeypatch.setenv("SAFERETRY_MAX_POLL_INTERVAL_MS", "30000")
+        monkeypatch.setenv("SAFERETRY_MAX_POLL_INTERVAL_MS", "600")
         monkeypatch.setenv("SAFERETRY_MAX_POLL_RECORDS", "100")
 
     @service.once(**({"timeout": SHORT} if source == "timeout" else {}))

@@ -11,6 +11,7 @@ from saferetry._cli.doctor import examine
         ("", "", "90 s + 30 s for its last attempt = 120 s"),
         ("8000", "2", "(8 s - 10%) / 2 records = 3.6 s"),
         ("300000", "500", "each operation of a bulk write, up to 270 s"),
+        ("300000", "500", "reserve of 135 s, so one call may wait for 135.27 s"),
         ("1", "9", "= 0.0001 s"),  # the doctor's own commands are exempt
     ],
 )
@@ -20,3 +21,11 @@ def test_doctor_prints_the_worst_case(mongod, monkeypatch, interval, records, ex
     findings = {finding.topic: finding for finding in examine(mongod.uri)}
     assert expected in findings["poll interval"].found
     assert not findings["server"].is_wrong
+
+
+@pytest.mark.parametrize("option", ["serverSelectionTimeoutMS=3000", "timeoutMS=0"])
+def test_doctor_counts_the_whole_retry_budget_of_a_write(mongod, monkeypatch, option):
+    monkeypatch.setenv("SAFERETRY_RETRY_MS", "60000")
+    uri = f"{mongod.uri}&socketTimeoutMS=5000&{option}"
+    findings = {finding.topic: finding for finding in examine(uri)}
+    assert "60 s of retries" in findings["waiting"].found

@@ -7,7 +7,7 @@ from pymongo import UpdateOne
 from pymongo.errors import PyMongoError
 
 from saferetry.kafka import Budget, PollBudget
-from tests.base.deadline.outages import SHORT, expires, outage, recover
+from tests.base.deadline.outages import SHORT, expires, outage, recover, set_poll_limits
 from tests.support.driving import done
 
 REMEDIES = {
@@ -39,9 +39,9 @@ async def test_error_names_the_deadline_that_has_passed(service, monkeypatch, so
         await done(handle(key))
 
     if source == "settings":
-        monkeypatch.setenv("SAFERETRY_MAX_POLL_RECORDS", "1000")
+        set_poll_limits(monkeypatch, interval_ms=600, records=1000)
         service.connect()
-    budget = PollBudget(300_000, 1000)
+    budget = PollBudget(600, 1000)
     block = Budget(SHORT) if source == "Budget" else nullcontext()
     if source in ("PollBudget", "block"):
         budget.start()
@@ -69,7 +69,7 @@ async def test_each_form_of_error_names_the_deadline(service, monkeypatch, form,
     if form == "client bulk" and await service.lacks_client_bulk_write():
         return
     service.plain_db.c.insert_one({})
-    monkeypatch.setenv("SAFERETRY_MAX_POLL_RECORDS", "500")
+    set_poll_limits(monkeypatch, interval_ms=1_200, records=500)
     if form == "no server":
         service.proxy.arm(mode="silent")
     service.connect()

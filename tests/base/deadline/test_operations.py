@@ -6,22 +6,22 @@ import pytest
 from pymongo.errors import AutoReconnect
 
 from saferetry.kafka import Budget, PollBudget
-from tests.base.deadline.outages import SHORT, expires, outage, recover
+from tests.base.deadline.outages import SHORT, expires, outage, recover, set_poll_limits
 from tests.support import Fault
 from tests.support.driving import done
 
 
 @pytest.mark.parametrize("kind", ["closed connections", "silence"])
 @pytest.mark.parametrize("source", ["PollBudget", "settings"])
-async def test_operation_ends_with_its_share(service, monkeypatch, source, kind):
+async def test_operation_ends_within_its_poll(service, monkeypatch, source, kind):
     if source == "settings":
-        monkeypatch.setenv("SAFERETRY_MAX_POLL_RECORDS", "1000")
+        set_poll_limits(monkeypatch, interval_ms=600, records=1000)
     service.connect(socketTimeoutMS=0)
     await done(service.db.command("ping"))
-    budget = PollBudget(300_000, 1000)
-    if source == "PollBudget":
-        budget.start()
+    budget = PollBudget(600, 1000)
     with outage(service, kind), expires():
+        if source == "PollBudget":
+            budget.start()
         await service.insert(1)
     budget.stop()
 
@@ -39,7 +39,7 @@ async def test_deadline_ends_the_applications_with_transaction(service, monkeypa
         await done(service.db.c.insert_one({}, session=session))
 
     if source == "settings":
-        monkeypatch.setenv("SAFERETRY_MAX_POLL_RECORDS", "300")
+        set_poll_limits(monkeypatch, interval_ms=2_000, records=300)
         service.connect()
     session = service.client.start_session()
     budget = Budget(SHORT) if source == "Budget" else nullcontext()
@@ -49,7 +49,7 @@ async def test_deadline_ends_the_applications_with_transaction(service, monkeypa
 
 
 async def test_settings_limit_the_abort_of_a_transaction_block(service, monkeypatch):
-    monkeypatch.setenv("SAFERETRY_MAX_POLL_RECORDS", "200")
+    set_poll_limits(monkeypatch, interval_ms=3_000, records=3)
     service.connect(socketTimeoutMS=15_000)
     session = service.client.start_session()
 
@@ -74,7 +74,7 @@ async def test_settings_limit_the_abort_of_a_transaction_block(service, monkeypa
 
 
 async def test_settings_limit_whatever_is_not_exempt(service, monkeypatch):
-    monkeypatch.setenv("SAFERETRY_MAX_POLL_RECORDS", "1000")
+    set_poll_limits(monkeypatch, interval_ms=600, records=1000)
     service.connect(socketTimeoutMS=15_000)
     await done(service.db.command("ping"))
     with outage(service, "silence"), expires():
@@ -82,12 +82,11 @@ async def test_settings_limit_whatever_is_not_exempt(service, monkeypatch):
 
 
 async def test_settings_spare_what_is_long_by_design(store, monkeypatch):
-    monkeypatch.setenv("SAFERETRY_MAX_POLL_INTERVAL_MS", "1")
-    monkeypatch.setenv("SAFERETRY_MAX_POLL_RECORDS", "1000")
+    set_poll_limits(monkeypatch, interval_ms=1, records=1000)
     orders = store.orders()
     database = orders.database
     with expires():
-        await done(orders.find_one())
+        await done(orders.find_one({"$where": "sleep(100) || true"}))
     assert (await done(database.command("count", store.name)))["n"] == 3
     cursor = await done(database.cursor_command({"find": store.name, "batchSize": 1}))
     assert len(await done(cursor.to_list())) == 3

@@ -32,9 +32,9 @@ def test_unused_time_goes_to_later_messages(records):
     clock = Clock()
     budget = PollBudget(10_000, 3, clock=clock)
     budget.start(records)
-    assert budget().remaining() == 3
+    assert budget().remaining() == 9 - 2 * 1.5
     clock.now = 1
-    assert take_seconds() == 4
+    assert take_seconds() == 8 - 1.5
     clock.now = 5
     assert budget("message").remaining() == 4
     clock.now = 9.5
@@ -47,8 +47,8 @@ def test_block_takes_one_share_for_all_its_calls():
     with budget():
         for _ in range(5):
             with deadline_for(MockClient()):
-                assert time_left() <= 3
-    assert budget().remaining() == 4.5
+                assert time_left() <= 6
+    assert budget().remaining() == 9 - 1.5
 
 
 def test_thread_is_usable_after_the_loop():
@@ -66,9 +66,9 @@ def test_thread_is_usable_after_the_loop():
     ("config", "options", "share"),
     [
         ({"max.poll.interval.ms": "60000"}, {}, 54),
-        ({"group.id": "g"}, {"max_poll_records": 10}, 27),
-        ({"max_poll_interval_ms": 10_000_000}, {"library": "kafka-python"}, 18),
-        ({}, {"settings": Settings(max_poll_interval_ms=80_000, max_poll_records=2)}, 36),
+        ({"group.id": "g"}, {"max_poll_records": 10}, 135 + 13.5),
+        ({"max_poll_interval_ms": 10_000_000}, {"library": "kafka-python"}, 4_500 + 9),
+        ({}, {"settings": Settings(max_poll_interval_ms=80_000, max_poll_records=2)}, 36 + 18),
     ],
 )
 @pytest.mark.usefixtures("driven_clock")
@@ -103,9 +103,9 @@ def test_each_unit_of_work_takes_a_share_of_what_is_left():
     clock = Clock()
     budget = PollBudget(10_000, 9, clock=clock)
     budget.start()
-    assert take_seconds(3) == 3
+    assert take_seconds(3) == 9 - 6 * 0.5
     clock.now = 3
-    assert take_seconds(2) == 2
+    assert take_seconds(2) == 6 - 4 * 0.5
     clock.now = 4
     assert take_seconds(100) == 5
 
@@ -117,8 +117,8 @@ def test_repeated_bulk_write_takes_its_shares_once():
     share = Share.take(current_poll.get(), 1)
     for _ in range(3):
         share.grow_to(3)
-    assert share.seconds == 3
-    assert take_seconds() == 9 / 6
+    assert share.seconds == 9 - 6 * 0.5
+    assert take_seconds() == 9 - 5 * 0.5
 
 
 def test_settings_deduct_the_time_of_failed_calls_for_one_interval(monkeypatch):
@@ -131,11 +131,11 @@ def test_settings_deduct_the_time_of_failed_calls_for_one_interval(monkeypatch):
     clock = Clock()
     monkeypatch.setattr("saferetry._base.clock.monotonic", clock)
     poll = PollSettings(Settings(max_poll_records=500))
-    assert [poll.take(units) for units in (1, 50, 500, 5000)] == [0.54, 27, 270, 270]
+    assert [poll.take(units) for units in (1, 50, 500, 5000)] == [135.27, 148.5, 270, 270]
     fail_after(100)
     clock.now += 20
-    assert [poll.take(units) for units in (1, 50, 500)] == [0.54, 27, 170]
+    assert [poll.take(units) for units in (1, 50, 500)] == [135.27, 148.5, 170]
     fail_after(160)
-    assert [poll.take(units) for units in (1, 50, 500)] == [0.54, 10, 0]
+    assert [poll.take(units) for units in (1, 50, 500)] == [135.27, 10, 0]
     clock.now = 300
     assert poll.take(500) == 270

@@ -6,13 +6,16 @@ import pytest
 from pymongo import InsertOne, UpdateOne
 from pymongo.errors import PyMongoError
 
+from saferetry._base import clock
+from saferetry._retry.deadlines.call_deadline import deadline_for
 from saferetry.kafka import Budget, PollBudget
 from tests.base.deadline.outages import expires, recover
 from tests.support import fail_command
 from tests.support.driving import done
 from tests.support.store import retry_in_caller
 
-RECORDS = 500  # a share is 0.54 s
+RECORDS = 500  # 0.27 s are kept for each
+RESERVE = 135  # seconds
 SLOW_MS = 1_000
 
 
@@ -24,16 +27,23 @@ def use_poll_settings(service, monkeypatch, interval_ms: int = 300_000) -> None:
 
 @pytest.fixture(params=["settings", "PollBudget", "block"])
 async def poll(request, service, monkeypatch):
-    """Begins a poll of 500 messages, and returns the context for its work."""
+    """Begins a poll of 500 messages, and returns the context for its work.
+
+    By default an earlier call has used up the reserve, so that the work has only its own time.
+    """
     if request.param == "settings":
         use_poll_settings(service, monkeypatch)
     await done(service.db.command("ping"))
     service.plain_db.c.insert_many({"_id": number, "n": 0} for number in range(RECORDS))
-    budget = PollBudget(300_000, RECORDS)
+    budget = PollBudget(300_000, RECORDS, clock=lambda: clock.monotonic())  # noqa: PLW0108 - replaced below
 
-    def begin():
+    def begin(*, has_reserve: bool = False):
         if request.param != "settings":
             budget.start(RECORDS)
+        if not has_reserve:
+            with deadline_for(service.client):
+                monotonic = clock.monotonic
+                monkeypatch.setattr(clock, "monotonic", lambda: monotonic() + RESERVE + 0.27)
         return budget() if request.param == "block" else nullcontext()
 
     return begin
@@ -51,6 +61,18 @@ def slow(service, *commands: str, milliseconds: int = SLOW_MS):
 
 def increments(**options) -> list[UpdateOne]:
     return [UpdateOne({"_id": number}, {"$inc": {"n": 1}}, **options) for number in range(RECORDS)]
+
+
+@pytest.mark.parametrize("is_decorated", [False, True])
+async def test_call_for_one_message_sits_out_an_election(driven_clock, service, poll, is_decorated):
+    async def write(key: str) -> None:
+        await service.insert(key)
+
+    service.proxy.arm(command="insert", on_hit=lambda: driven_clock.advance(12))
+    with poll(has_reserve=True):
+        await done((service.once()(write) if is_decorated else write)("k"))
+    assert service.proxy.hits == 1
+    assert "k" in service.stored()
 
 
 async def test_slow_bulk_write_of_a_whole_poll_is_applied_once(service, poll):

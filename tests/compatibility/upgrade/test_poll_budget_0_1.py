@@ -61,3 +61,18 @@ async def test_a_poll_does_not_limit_what_runs_outside_a_record(
         poll.stop()
         await done(session.end_session())
     assert service.stored() == ["recovered", "transferred"]
+
+
+@pytest.mark.usefixtures("driven_clock")
+def test_a_record_gets_its_even_share_and_no_reserve():
+    poll = PollBudget(300_000, 500)
+
+    @saferetry.handler(budget=poll)
+    def seconds_for(order):
+        return saferetry.current_record().remaining()
+
+    poll.start()
+    try:
+        assert seconds_for("a") == pytest.approx(0.54)
+    finally:
+        poll.stop()

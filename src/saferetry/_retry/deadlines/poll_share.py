@@ -2,11 +2,13 @@
 
 Kafka expels a consumer that does not poll again within its poll interval, so all messages of a poll
 must be done by then, with their retries. If each call could retry for the whole interval, the first
-few would use it up. Each message therefore gets a *share*, and a call's deadline is the sum of its
-messages' shares.
+few would use it up. An even *share* for each message is too short for an election, however, which
+delays a poll once and not once for each message. Half of each share is therefore kept for its
+message, and the other halves form a *reserve* on which any call of the poll can draw.
 
 For example, an interval of 300 seconds leaves 270 after a margin for the commit. With polls of 500
-messages, a call for one message gets 0.54 seconds, and a call for the whole poll gets all 270.
+messages, a share is 0.54 seconds. A call for one message gets 0.27 seconds and what is left of the
+reserve of 135, and a call for the whole poll gets all 270.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from collections.abc import Callable
 
 from saferetry._base import clock
 from saferetry._base.deadline import DEFAULT_POLL_INTERVAL_MS, POLL_MARGIN, Share
+from saferetry._retry.deadlines.poll_reserve import Loans, RecentUnits
 from saferetry.errors import ConfigurationError
 from saferetry.settings import Settings
 
@@ -34,15 +37,19 @@ class _PollShares:
     Attributes:
         interval: the poll interval in seconds.
         records: how many messages one poll can return.
+        reserve: the seconds that the calls of a poll have in common.
+        kept: the seconds that are kept for each message of a full poll.
     """
 
     def __init__(self, interval: float, records: int) -> None:
         self.interval = interval
         self.records = records
         self._usable = (1 - POLL_MARGIN) * interval
+        self.reserve = self._usable / 2
+        self.kept = (self._usable - self.reserve) / records
 
     def seconds_for(self, units: int) -> float:
-        """Return the time for this many messages or operations at the start of a full poll."""
+        """Return the even shares of this many messages or operations in a full poll."""
         return _even_shares(self._usable, units, among=self.records)
 
 
@@ -59,8 +66,8 @@ class PollSettings(_PollShares):
 
     Only a call with several shares can take a whole interval, and so a loop around it could take
     many. Such a call therefore does not get the time that its thread has lost in failed calls,
-    until an interval has passed since the first of them. Successful calls cost nothing, because a
-    poll may have followed each.
+    until an interval has passed since the first of them. Successful calls are not deducted in this
+    way, because a poll may have followed each.
     """
 
     explanation = (
@@ -72,16 +79,38 @@ class PollSettings(_PollShares):
         interval_ms = settings.max_poll_interval_ms or DEFAULT_POLL_INTERVAL_MS
         super().__init__(interval_ms / 1000, settings.max_poll_records or 1)
         self._losses = _Losses()
+        self._recent_units = RecentUnits(self.interval, self.records)
+        self._loans = Loans(self.interval)
+        self._share_exceeded_at = -math.inf
 
     def take(self, units: int, earlier: Share | None = None) -> float:
         """Return the seconds from now for this many units."""
         now = clock.monotonic()
-        seconds = self.seconds_for(units)
+        if earlier is None:
+            began, new_units = now, units
+        else:
+            began, new_units = earlier.taken, units - earlier.units
+        polled_at = self._recent_units.add(new_units, began)
+        seconds = self.kept * min(units, self.records) + self.reserve
+        if self._loans.latest > polled_at:
+            seconds -= min(self._loans.between(polled_at, began), self.reserve)
+            if self._share_exceeded_at <= polled_at:  # even shares then fit, whatever was borrowed
+                seconds = max(seconds, self.seconds_for(units))
         if units > 1 and now < self._losses.began + self.interval:
             left = self._usable - self._losses.seconds
             # A write that is not sent is better than one that is stopped halfway.
-            seconds = min(seconds, left) if left >= _SMALLEST_PART * seconds else 0.0
-        return seconds if earlier is None else earlier.taken + seconds - now
+            is_worth_sending = left >= _SMALLEST_PART * self.seconds_for(units)
+            seconds = min(seconds, left) if is_worth_sending else 0.0
+        return seconds - (now - began)
+
+    def count_as_ended(self, share: Share) -> None:
+        """Deduct from the reserve what a call has taken beyond the time that was kept for it."""
+        now = clock.monotonic()
+        borrowed = now - share.taken - self.kept * share.units
+        if borrowed > 0:
+            self._loans.add(borrowed, share.taken)
+            if now - share.taken > self.seconds_for(share.units):
+                self._share_exceeded_at = now
 
     def count_as_lost(self, share: Share) -> None:
         """Deduct the time of a failed call. Concurrent tasks lose the same time only once."""
@@ -111,11 +140,14 @@ class CurrentPoll(_PollShares):
         self._lock = threading.RLock()
         self._polled_at: float | None = None
         self._pending = 0
+        self._kept_for_pending = 0.0  # seconds for each
 
     def start(self, messages: int) -> None:
         """Begin the interval of a poll that has just returned this many messages."""
         with self._lock:
             self._pending = messages
+            half_share = self.kept * self.records / max(messages, 1)
+            self._kept_for_pending = min(half_share, self._slowest_attempt)
             self._polled_at = self._clock()
 
     def stop(self) -> None:
@@ -123,13 +155,14 @@ class CurrentPoll(_PollShares):
         with self._lock:
             self._polled_at = None
 
-    def take_for_block(self) -> float:
+    def take_for_block(self, *, uses_reserve: bool) -> float:
         """Return the seconds for the next message, which are 0 if the next poll is overdue."""
         with self._lock:
             if self._polled_at is None:
                 raise ConfigurationError("PollBudget: call start() whenever a poll has returned")
             self._pending = max(0, self._pending - 1)
-            return self._share_of_rest(1, self._clock() - self._polled_at)
+            kept = self._kept_for_pending if uses_reserve else self._slowest_attempt
+            return self._share_of_rest(1, self._clock() - self._polled_at, kept)
 
     def take(self, units: int, earlier: Share | None = None) -> float | None:
         """Return the seconds from now for this many units, or None if the loop has ended."""
@@ -142,16 +175,19 @@ class CurrentPoll(_PollShares):
             )
             elapsed = self._clock() - self._polled_at
             if elapsed <= self.interval or earlier is not None:
-                return self._share_of_rest(units, elapsed)
+                return self._share_of_rest(units, elapsed, self._kept_for_pending)
             # No poll came in time, so the loop may have ended. Its thread must remain usable.
             return self.seconds_for(units) if had_pending else None
 
     def count_as_lost(self, share: Share) -> None:
         """Do nothing, because all time since the poll is counted anyway."""
 
-    def _share_of_rest(self, units: int, elapsed: float) -> float:
-        """Return even shares, or more if that leaves each later message its slowest attempt."""
+    def count_as_ended(self, share: Share) -> None:
+        """Do nothing, for the same reason."""
+
+    def _share_of_rest(self, units: int, elapsed: float, kept: float) -> float:
+        """Return even shares, or more if that leaves each later message `kept` seconds."""
         remaining = max(0.0, self._usable - elapsed)
         later = self._pending
         even = _even_shares(remaining, units, among=units + later)
-        return max(even, remaining - later * self._slowest_attempt)
+        return max(even, remaining - later * kept)

@@ -1,0 +1,208 @@
+"""The calls of a poll share a reserve: its properties, on the driven clock."""
+
+import heapq
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from contextvars import copy_context
+
+import pytest
+from hypothesis import HealthCheck, example, given, settings
+from hypothesis import strategies as st
+from pymongo.errors import AutoReconnect
+
+from saferetry import MongoClient, Settings
+from saferetry._base.deadline import active_deadline, time_left
+from saferetry._retry.deadlines.call_deadline import deadline_for
+from saferetry.kafka import PollBudget
+
+INTERVAL = 300  # seconds, as are the next four
+USABLE = 270
+ELECTION = 12
+SLOWEST_ATTEMPT = 70  # with the default timeouts
+ROUNDING = 1e-6
+
+each_source = pytest.mark.parametrize("source", ["settings", "PollBudget", "block"])
+examples = settings(
+    max_examples=60,
+    deadline=None,
+    derandomize=True,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
+)
+
+# A step is a call's units, the part of its time that it takes, and whether it then fails.
+steps = st.tuples(
+    st.sampled_from([1, 1, 1, 2, 5, 40]), st.sampled_from([0, 1]) | st.floats(0, 1), st.booleans()
+)
+patterns = st.lists(st.lists(steps, min_size=1, max_size=6), min_size=1, max_size=3)
+sizes = st.sampled_from([1, 2, 7, 40])
+QUICK = (1, 0, False)
+STUCK = (1, 1, True)
+
+
+def repeated(pattern, messages):
+    """Yield the steps of a pattern over and over, until they cover a poll's messages."""
+    while messages:
+        for wanted, part, fails in pattern:
+            if units := min(wanted, messages):
+                messages -= units
+                yield units, part, fails
+
+
+class Call:
+    """A call that has begun in a task of its own, and has `seconds` including its clean-up."""
+
+    def __init__(self, deadline, units):
+        self._deadline = deadline
+        self._context = copy_context()
+        self.seconds = self._context.run(self._begin, units)
+
+    def _begin(self, units):
+        self._deadline.__enter__()
+        active_deadline().allow_for(units)
+        return time_left() + active_deadline().cleanup_seconds
+
+    def end(self, *, fails=False):
+        self._context.run(self._deadline.__exit__, None, AutoReconnect() if fails else None, None)
+
+
+class Loop:
+    """A consumer's loop. With `grows`, a call learns of its units only from its bulk write."""
+
+    def __init__(self, clock, source, records, *, grows=False):
+        limits = Settings(max_poll_interval_ms=INTERVAL * 1000, max_poll_records=records)
+        self._client = MongoClient(connect=False, saferetry=limits)
+        self._client.close()  # only its settings are needed
+        self._budget = PollBudget(settings=limits)
+        self._clock = clock
+        self._source = source
+        self._grows = grows
+
+    def poll(self, messages):
+        if self._source != "settings":
+            self._budget.start(messages)
+
+    def begin(self, units=1):
+        if self._source == "block":
+            return Call(self._budget(), units)
+        return Call(deadline_for(self._client, units=1 if self._grows else units), units)
+
+    def work(self, calls, tasks=1):
+        """Make the calls, this many at a time, and return the seconds until the last has ended."""
+        began = self._clock.now
+        running = []
+        for number, (units, part, fails) in enumerate(calls):
+            if len(running) == tasks:
+                self._end_next(running)
+            call = self.begin(units)
+            heapq.heappush(running, (self._clock.now + part * call.seconds, number, call, fails))
+        while running:
+            self._end_next(running)
+        return self._clock.now - began
+
+    def _end_next(self, running):
+        self._clock.now, _, call, fails = heapq.heappop(running)
+        call.end(fails=fails)
+
+
+@each_source
+@examples
+@given(
+    records=sizes,
+    polls=patterns,
+    before=st.integers(0, 40),
+    tasks=st.sampled_from([1, 2, 3, 40]),
+    pause=st.sampled_from([0, 20, 200, 400]),
+    grows=st.booleans(),
+)
+@example(records=500, polls=[[STUCK], [STUCK]], before=0, tasks=1, pause=0, grows=False)
+def test_poll_ends_within_nine_tenths_of_the_interval(
+    driven_clock, source, *, records, polls, before, tasks, pause, grows
+):
+    loop = Loop(driven_clock, source, records, grows=grows)
+    for number, pattern in enumerate([polls[-1], *polls]):
+        messages = records if number else min(before, records)
+        loop.poll(messages)
+        assert loop.work(repeated(pattern, messages), tasks) <= USABLE + ROUNDING
+        driven_clock.advance(pause)
+
+
+@each_source
+@examples
+@given(records=sizes, polls=patterns, missing=st.integers(0, 5), grows=st.booleans())
+@example(records=40, polls=[[(40, 1, False)], [(1, 1, False)]], missing=0, grows=False)
+def test_call_gets_its_even_share_while_earlier_calls_have_kept_within_theirs(
+    driven_clock, source, *, records, polls, missing, grows
+):
+    loop = Loop(driven_clock, source, records, grows=grows)
+    for pattern in polls:
+        pending = max(1, records - missing)
+        loop.poll(pending)
+        due = driven_clock.now + USABLE
+        for units, part, _ in repeated(pattern, pending):
+            if source == "settings":
+                share = USABLE * units / records
+            else:
+                left = due - driven_clock.now
+                share = max(left * units / pending, left - (pending - units) * SLOWEST_ATTEMPT)
+            pending -= units
+            call = loop.begin(units)
+            assert call.seconds >= share - ROUNDING
+            driven_clock.advance(part * (share - ROUNDING))
+            call.end()
+
+
+@each_source
+@examples
+@given(quick=st.integers(0, 99), tasks=st.integers(1, 100), seconds=st.floats(0, 0.25))
+@example(quick=0, tasks=250, seconds=0)
+@example(quick=498, tasks=1, seconds=0.25)
+def test_tasks_sit_out_elections_after_quick_calls(driven_clock, source, quick, tasks, seconds):
+    loop = Loop(driven_clock, source, 500)
+    loop.poll(500)
+    for _ in range(quick):
+        call = loop.begin()
+        driven_clock.advance(seconds)
+        call.end()
+    for earlier_elections in range(2):
+        waiting = [loop.begin() for _ in range(tasks)]
+        driven_clock.advance(ELECTION)
+        for call in waiting:
+            assert call.seconds >= USABLE / 2 - earlier_elections * ELECTION
+            call.end()
+
+
+@pytest.mark.parametrize("proof", ["a full poll", "an interval"])
+def test_reserve_of_the_settings_returns_once_a_poll_must_have_come(driven_clock, proof):
+    loop = Loop(driven_clock, "settings", 500)
+    assert loop.work([STUCK]) == pytest.approx(135.27)
+    if proof == "a full poll":
+        loop.work([QUICK] * 498)
+    else:
+        driven_clock.advance(INTERVAL - 0.1)
+    assert loop.work([STUCK]) == pytest.approx(0.27)
+    assert loop.work([STUCK]) == pytest.approx(135.27)
+
+
+@pytest.mark.parametrize("consumers", [1, 4])
+def test_threads_of_a_pool_or_of_other_consumers_add_no_reserve(driven_clock, consumers):
+    loop = Loop(driven_clock, "settings", 20)
+    began = driven_clock.now
+    with ExitStack() as stack:
+        threads = [stack.enter_context(ThreadPoolExecutor(1)) for _ in range(4)]
+        for number in range(20):
+            for other in threads[1:consumers]:
+                other.submit(loop.work, [QUICK] * 20).result()
+            own = threads[number % 4 if consumers == 1 else 0]
+            own.submit(loop.work, [STUCK]).result()
+    assert driven_clock.now - began == pytest.approx(USABLE)
+
+
+def test_short_call_beside_a_long_one_does_not_hide_its_loan(driven_clock):
+    loop = Loop(driven_clock, "settings", 500)
+    long = loop.begin()
+    driven_clock.advance(99)
+    short = loop.begin()
+    driven_clock.advance(1)
+    short.end()
+    long.end()
+    assert loop.begin().seconds == pytest.approx(135 + 2 * 0.27 - 100)
