@@ -89,6 +89,18 @@ def test_import_loads_no_optional_or_lazily_imported_dependency() -> None:
     assert OPTIONAL.isdisjoint(loaded)
 
 
+def test_encryption_is_patched_only_when_the_program_imports_it() -> None:
+    loaded, is_patched = run_in_new_process("""
+        import saferetry
+        with saferetry.MongoClient(connect=False) as client:
+            saferetry.App("billing", client, database="shop")
+        loaded = [name for name in sys.modules if name.endswith(("pymongocrypt", ".encryption"))]
+        from pymongo.encryption import ClientEncryption
+        print(json.dumps([loaded, hasattr(ClientEncryption.create_data_key, "__wrapped__")]))
+    """)
+    assert (loaded, is_patched) == (["saferetry._driver.encryption"], True)
+
+
 def test_drop_in_loads_only_the_client(drop_in) -> None:
     ours = [name for name in drop_in["modules"] if name.startswith("saferetry.")]
     assert {name.split(".")[1] for name in ours} == DROP_IN

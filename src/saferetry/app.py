@@ -42,6 +42,7 @@ from saferetry._runtime.signals import stop_on_signals
 from saferetry._runtime.status import PartitionStatus, Status, StatusReporters
 from saferetry._runtime.supervisor import Supervisor, run_until_cancelled
 from saferetry._transaction.deployment import deployment_of
+from saferetry._transaction.key_vault import install_key_vault_rules
 from saferetry._wiring import Run, Runs
 from saferetry.client import require_own_client
 from saferetry.errors import ConfigurationError
@@ -122,6 +123,7 @@ class App:
         self._name_scope = name_scope
         self._registry.use(client, database)
         install_binding()
+        install_key_vault_rules()
 
     def once(
         self,

@@ -49,6 +49,7 @@ from saferetry._retry.client_state import ClientState, state_of
 from saferetry._retry.compat_hooks import compat_hooks
 from saferetry._retry.guard.repeatable import is_repeatable
 from saferetry._retry.loop import RetryLoop
+from saferetry._transaction.key_vault import install_key_vault_rules
 
 OWNERS = (Collection, AsyncCollection, Database, AsyncDatabase, MongoClient, AsyncMongoClient)
 GRIDFS_CURSORS: tuple[Any, ...] = (GridOutCursor, AsyncGridOutCursor)
@@ -64,6 +65,7 @@ _current_call: ContextVar[Call | None] = ContextVar("saferetry_call", default=No
 def install() -> None:
     """Patch PyMongo and set the core's hooks, once."""
     install_binding()
+    install_key_vault_rules()
     for owner in OWNERS:
         for name in vars(owner).keys() & METHODS:
             runner = run_async if inspect.iscoroutinefunction(vars(owner)[name]) else run

@@ -1,0 +1,266 @@
+"""A value that a handler has encrypted can be decrypted, whatever became of earlier attempts."""
+
+from contextlib import suppress
+
+import pytest
+from pymongo.errors import EncryptionError
+
+import saferetry
+from saferetry.errors import TransactionUsageError
+from saferetry.testing import make_message
+from tests.support import fail_command
+from tests.support.driving import done
+from tests.support.encryption import ALGORITHM, VAULT, auto_encryption, client_encryption
+from tests.support.handlers import HandlerError
+
+pytestmark = pytest.mark.both_runners
+
+LOOKUPS = ["get_key_by_alt_name", "find_one", "count_documents", "get_keys"]
+
+
+class Customers:
+    """Stores each customer's name, encrypted with a data key that is created on first use."""
+
+    def __init__(self, db, lookup="get_key_by_alt_name", vault_client=None):
+        self.db = db
+        self.lookup = lookup
+        self.encryption = client_encryption(vault_client or db.client, db.name)
+
+    async def has_key(self, name):
+        if self.lookup == "get_key_by_alt_name":
+            return await done(self.encryption.get_key_by_alt_name(name))
+        if self.lookup == "get_keys":
+            keys = await done(self.encryption.get_keys().batch_size(2).to_list())
+            return any(name in key["keyAltNames"] for key in keys)
+        return await done(getattr(self.db[VAULT], self.lookup)({"keyAltNames": name}))
+
+    async def create_key(self, *names):
+        return await done(self.encryption.create_data_key("local", key_alt_names=names or None))
+
+    async def store(self, name):
+        if not await self.has_key(name):
+            await self.create_key(name)
+        secret = await done(self.encryption.encrypt(name, ALGORITHM, key_alt_name=name))
+        await done(self.db.c.insert_one({"secret": secret}))
+
+
+def create_collections(db):
+    db.create_collection("c")
+    db[VAULT].create_index(
+        "keyAltNames", unique=True, partialFilterExpression={"keyAltNames": {"$exists": True}}
+    )
+
+
+def decrypted(db):
+    """Return the stored values, as a process reads them that has no key in its cache."""
+    with client_encryption(db.client, db.name) as fresh:
+        return sorted(fresh.decrypt(document["secret"]) for document in db.c.find())
+
+
+def conflict_once(service, command):
+    admin = service.plain_db.client
+    labels = ["TransientTransactionError"]
+    return fail_command(
+        admin,
+        app_name=service.app.name,
+        commands=[command],
+        times=1,
+        errorCode=112,
+        errorLabels=labels,
+    )
+
+
+@pytest.fixture
+def customers(service):
+    create_collections(service.plain_db)
+    return Customers(service.db)
+
+
+@pytest.mark.parametrize("lookup", LOOKUPS[:2])
+async def test_new_key_survives_a_rerun(service, customers, replay_disabled, lookup):
+    customers.lookup = lookup
+
+    @service.once()
+    async def handle(key):
+        await customers.store("ann")
+
+    with conflict_once(service, "commitTransaction"):
+        await done(handle("k"))
+    assert (service.runs, decrypted(service.plain_db)) == (2, ["ann"])
+
+
+async def test_replay_neither_repeats_nor_loses_a_new_key(service, customers):
+    @service.once()
+    async def handle(key):
+        await customers.store("ann")
+
+    with conflict_once(service, "commitTransaction"):
+        await done(handle("k"))
+    assert service.log.sends("commitTransaction") == 2
+    assert (service.runs, decrypted(service.plain_db)) == (1, ["ann"])
+    (creation,) = [each for each in service.log.commands("insert") if each["insert"] == VAULT]
+    assert creation["writeConcern"]["w"] == "majority"
+
+
+@pytest.mark.parametrize("buffer_writes", [False, True])
+def test_new_keys_survive_a_divided_batch(shop, whole_batches, replay_disabled, buffer_writes, api):
+    create_collections(shop.db)
+    app = shop.app(client=saferetry.AsyncMongoClient if api.is_async else saferetry.MongoClient)
+    customers = Customers(app.client[shop.db.name])
+    seen = []
+
+    @app.topic(shop.name, dead_letters=shop.dead, buffer_writes=buffer_writes)
+    @api.function
+    async def handle(message):
+        name = message.value().decode()
+        seen.append(name)
+        await customers.store(name)
+        if name == "bad":
+            raise HandlerError
+
+    good = ["ann", "ann", "bob", "bob", "cy", "dee"]
+    shop.produce([*good, "bad"])
+    shop.consume(app)
+    assert seen.count("dee") > 1
+    assert decrypted(shop.db) == good
+
+
+@pytest.mark.parametrize("lookup", LOOKUPS)
+async def test_messages_of_one_batch_share_a_new_key(service, customers, lookup):
+    customers.lookup = lookup
+    names = ["ann", "ann", "bob", "cy", "cy"]
+
+    @service.once(None)
+    async def handle(batch):
+        for message in batch:
+            await customers.store(message.value().decode())
+
+    await done(handle([make_message(name.encode(), offset=n) for n, name in enumerate(names)]))
+    assert (service.runs, decrypted(service.plain_db)) == (1, names)
+    assert sum("startTransaction" in each for each in service.log.commands()) == 1
+
+
+async def test_vault_may_have_a_client_of_its_own(service, api, mongod, replay_disabled):
+    customers = Customers(service.db, vault_client=api.plain_client(mongod.uri))
+
+    @service.once()
+    async def handle(key):
+        await customers.store("ann")
+
+    with conflict_once(service, "commitTransaction"):
+        await done(handle("k"))
+    assert (service.runs, decrypted(service.plain_db)) == (2, ["ann"])
+
+
+async def test_automatic_decryption_finds_a_new_key(service):
+    service.client_options["auto_encryption_opts"] = auto_encryption(service.db.name)
+    service.connect()
+    customers = Customers(service.db)
+
+    @service.once()
+    async def handle(key):
+        await customers.store("ann")
+        return (await done(service.db.c.find_one()))["secret"]
+
+    assert await done(handle("k")) == "ann"
+
+
+async def test_deleted_key_is_gone_for_the_handler_and_back_after_its_failure(service, customers):
+    key_id = await customers.create_key("ann")
+    await customers.store("ann")
+
+    @service.once()
+    async def handle(key):
+        await done(customers.encryption.delete_key(key_id))
+        assert not await customers.has_key("ann")
+        raise HandlerError
+
+    with pytest.raises(HandlerError):
+        await done(handle("k"))
+    assert decrypted(service.plain_db) == ["ann"]
+
+
+async def test_key_can_be_created_after_another_was_deleted(service, customers):
+    key_id = await customers.create_key("ann")
+
+    @service.once()
+    async def handle(key):
+        await done(customers.encryption.delete_key(key_id))
+        await customers.store("bob")
+
+    await done(handle("k"))
+    assert service.stored("keyAltNames", VAULT) == [["bob"]]
+    assert decrypted(service.plain_db) == ["bob"]
+
+
+async def test_name_of_a_deleted_key_is_taken_until_the_commit(service, customers, monkeypatch):
+    monkeypatch.setattr("saferetry._transaction.outside._PATIENCE", 0.05)
+    key_id = await customers.create_key("ann")
+
+    @service.once()
+    async def handle(key):
+        await done(customers.encryption.delete_key(key_id))
+        await customers.store("ann")
+
+    with pytest.raises(EncryptionError, match="E11000"):
+        await done(handle("k"))
+    assert (service.stored(collection=VAULT), service.stored()) == ([key_id], [])
+
+
+async def test_name_can_move_to_a_new_key(service, customers):
+    old_id = await customers.create_key("ann")
+
+    @service.once()
+    async def handle(key):
+        await done(customers.encryption.remove_key_alt_name(old_id, "ann"))
+        await done(customers.encryption.delete_key(old_id))
+        await customers.store("ann")
+
+    await done(handle("k"))
+    assert old_id not in service.stored(collection=VAULT)
+    assert decrypted(service.plain_db) == ["ann"]
+
+
+def creates_and_deletes_a_key(service, customers):
+    @service.once()
+    async def handle(key):
+        await service.insert(1)
+        key_id = await customers.create_key()
+        return (await done(customers.encryption.delete_key(key_id))).deleted_count
+
+    return handle
+
+
+async def test_statement_finds_a_key_that_is_newer_than_the_transaction(service, customers):
+    assert await done(creates_and_deletes_a_key(service, customers)("k")) == 1
+    assert (service.runs, service.stored(), service.stored(collection=VAULT)) == (1, [1], [])
+
+
+async def test_new_keys_do_not_cause_endless_reruns(service, customers, replay_disabled):
+    with pytest.raises(TransactionUsageError, match="key vault"):
+        await done(creates_and_deletes_a_key(service, customers)("k"))
+    assert service.runs == 2
+
+
+async def test_call_that_only_creates_a_key_is_not_repeated(service, customers):
+    @service.once()
+    async def handle(key):
+        await customers.create_key()
+
+    for _ in range(2):
+        await done(handle("k"))
+    assert len(service.stored(collection=VAULT)) == 1
+
+
+@pytest.mark.parametrize("command", ["insert", "find"])
+async def test_caught_outage_of_the_vault_still_causes_a_rerun(service, customers, admin, command):
+    @service.once()
+    async def handle(key):
+        with suppress(Exception):
+            await customers.store("ann")
+
+    vault = service.db[VAULT].full_name
+    options = {"commands": [command], "times": 1, "errorCode": 133, "namespace": vault}
+    with fail_command(admin, app_name=service.app.name, **options):
+        await done(handle("k"))
+    assert (service.runs, decrypted(service.plain_db)) == (2, ["ann"])
