@@ -26,8 +26,8 @@ from pymongo.write_concern import WriteConcern
 
 from saferetry._base.steps import Steps, run, run_async
 from saferetry._base.tracebacks import shorten
-from saferetry._driver.backend import is_async
-from saferetry._driver.operation import Operation
+from saferetry._driver.backend import backend_of, is_async
+from saferetry._driver.operation import WRITE_COMMANDS, Operation
 from saferetry._driver.types import AnyClient, AnySession
 from saferetry.errors import TransactionUsageError
 
@@ -108,6 +108,8 @@ def install_binding() -> None:
 
     for client in (MongoClient, AsyncMongoClient):
         wrap_function_wrapper(client, "_get_bound_session", _get_bound_session)
+        wrap_function_wrapper(client, "_send_cluster_time", _check_connected_client)
+        wrap_function_wrapper(client, "_conn_for_writes", _connect_for_unacknowledged_bulk)
     wrap_function_wrapper(common, "BaseObject._read_preference_for", _get_option)
     wrap_function_wrapper(common, "BaseObject._write_concern_for", _get_write_concern)
     for collection in (Collection, AsyncCollection):
@@ -123,6 +125,35 @@ def _get_bound_session(
     if transaction is None or (session := transaction.session_for(client)) is None:
         return original()
     return original() or session  # one that the application has bound joins at dispatch
+
+
+def _check_connected_client(
+    original: Callable[..., None], client: AnyClient, args: tuple[Any, ...], kwargs: Any
+) -> None:
+    """Refuse the write of another client that has turned out to be on the handler's cluster.
+
+    When its first operation looks for a session, a client may not have resolved its SRV name yet.
+    """
+    transaction = current_transaction.get()
+    if transaction is not None and next(iter(args[0])) in WRITE_COMMANDS:
+        transaction.session_for(client)
+    original(*args, **kwargs)
+
+
+def _connect_for_unacknowledged_bulk(
+    original: Callable[..., object], client: AnyClient, args: tuple[object, ...], kwargs: Any
+) -> object:
+    """Do the same for a bulk write with `w=0`, which the driver sends without a cluster time."""
+    transaction = current_transaction.get()
+    if transaction is None:
+        return original(*args, **kwargs)
+
+    def select_and_check() -> Steps[object]:
+        checkout = yield functools.partial(original, *args, **kwargs)  # takes no connection yet
+        transaction.session_for(client)
+        return checkout
+
+    return backend_of(client).run(select_and_check())
 
 
 def _get_option(
