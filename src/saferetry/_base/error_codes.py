@@ -19,6 +19,7 @@ from enum import Enum, IntEnum, auto
 from pymongo.errors import (
     BulkWriteError,
     ClientBulkWriteException,
+    ConfigurationError,
     ConnectionFailure,
     EncryptionError,
     OperationFailure,
@@ -372,6 +373,7 @@ def classify(exc: BaseException | None, *, has_authenticated: bool = False) -> F
         or _has_label(wrapped, reported, TRANSIENT_TRANSACTION_LABEL)
         or codes & _TRANSIENT_CODES
         or (has_authenticated and codes & AUTHENTICATION_CODES)
+        or is_dns_outage(exc)
         or is_token_failure(exc)
     ):
         return Fault.TRANSIENT
@@ -411,6 +413,19 @@ def infrastructure_cause(
 def is_unsupported_by_server(exc: BaseException | None) -> bool:
     """Return whether the server has rejected an operation because it lacks a capability."""
     return any(error.is_unsupported_by_server for error in _server_errors(exc))
+
+
+def is_dns_outage(exc: BaseException | None) -> bool:
+    """Return whether no name server has answered the lookup of a `mongodb+srv` name.
+
+    The driver reports that like a name that does not exist, and as late as in a first operation.
+    """
+    causes = [error.__context__ for error in _unwrap(exc) if isinstance(error, ConfigurationError)]
+    if not causes:
+        return False
+    from dns import exception, resolver  # noqa: PLC0415 - the driver also loads it on demand
+
+    return any(isinstance(cause, exception.Timeout | resolver.NoNameservers) for cause in causes)
 
 
 def is_token_failure(exc: BaseException | None) -> bool:

@@ -23,6 +23,7 @@ import typer
 from pymongo.errors import PyMongoError
 
 from saferetry._base import clock
+from saferetry._base.error_codes import is_dns_outage
 from saferetry._base.secrets import Secret, conceal_kafka_settings, handles_secrets
 from saferetry._base.validation import extra, require
 from saferetry._driver.types import AnyClient
@@ -97,7 +98,9 @@ def load_app(reference: str, uri: str | None = None) -> App:
     try:
         client: AnyClient = AsyncMongoClient(uri) if is_async else MongoClient(uri)
     except (PyMongoError, ValueError, OSError) as exc:
-        raise ConfigurationError(f"cannot use the MongoDB URI: {exc}") from exc
+        if not is_dns_outage(exc):
+            raise ConfigurationError(f"cannot use the MongoDB URI: {exc}") from exc
+        client = MongoClient(uri, connect=False)  # each operation looks the name up again
     app.client = client
     return app
 

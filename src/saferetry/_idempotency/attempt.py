@@ -15,6 +15,7 @@ from saferetry._base.error_codes import (
     classify,
     code_of,
     has_label,
+    is_dns_outage,
 )
 from saferetry._base.steps import Steps
 from saferetry._driver.backend import backend_of
@@ -155,10 +156,10 @@ class Attempt:
         yield from transaction.join()
         if transaction.lifecycle.abort_reason is not None:
             return self._outcome_of_abort(raised)
-        if isinstance(raised, ConnectionFailure):  # from a client of another cluster
-            return Retry(raised)
         if raised is not None:
-            return Failed(raised)
+            # Such an outage is that of another cluster's client.
+            is_outage = isinstance(raised, ConnectionFailure) or is_dns_outage(raised)
+            return Retry(raised) if is_outage else Failed(raised)
         try:
             return (yield from self._save_and_commit(result))
         except UnusableValueError as exc:

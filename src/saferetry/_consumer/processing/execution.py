@@ -10,7 +10,7 @@ from pymongo.errors import ConnectionFailure
 
 from saferetry import events
 from saferetry._base import clock
-from saferetry._base.error_codes import classify
+from saferetry._base.error_codes import classify, is_dns_outage
 from saferetry._consumer.processing.batch import Delivery, MessageBatch
 from saferetry._consumer.processing.buffered_attempts import BufferedAttempts, Unbuffer
 from saferetry._consumer.topic import Topic
@@ -263,7 +263,7 @@ class BatchExecutor:
     def _may_rerun(self, error: BaseException, first_failed_at: float) -> bool:
         if self._is_cancelled or not self._budget.remaining:
             return False
-        if isinstance(error, ConnectionFailure):
+        if isinstance(error, ConnectionFailure) or is_dns_outage(error):
             # As from another cluster. A rerun would wait as long again, and could not yield.
             return clock.monotonic() - self._started_at <= PATIENCE
         return clock.monotonic() - first_failed_at <= PATIENCE or not self._should_yield()
