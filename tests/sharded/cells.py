@@ -5,14 +5,14 @@ All cells of a table run side by side. Each has its own client and documents in 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
 import pymongo
 import pytest
-from pymongo import DeleteOne, InsertOne, ReplaceOne, UpdateOne
+from pymongo import DeleteMany, DeleteOne, InsertOne, ReplaceOne, UpdateMany, UpdateOne
 
 from saferetry import App, Settings
 from saferetry.kafka import Budget
@@ -171,12 +171,25 @@ WRITES: dict[str, Callable[[Any, Documents, Any], Any]] = {
 }
 
 
-def kinds_on(site: Site) -> list[str]:
+# These cannot be resent, and so get no limit.
+MULTI_WRITES: dict[str, Callable[[Any, Documents, Any], Any]] = {
+    "update_many": lambda c, d, u: c.update_many({"k": {"$in": d.stored}}, u),
+    "delete_many": lambda c, d, _: c.delete_many({"k": {"$in": d.stored}}),
+    "bulk with UpdateMany": lambda c, d, u: c.bulk_write(
+        [DeleteOne(d.where(d.absent)), UpdateMany(d.where(d.locked, "tag"), u)]
+    ),
+    "client's DeleteMany": lambda c, d, _: c.database.client.bulk_write(
+        [DeleteMany(d.where(d.locked), namespace=c.full_name)]
+    ),
+}
+
+
+def kinds_on(site: Site, writes: Iterable[str] = WRITES) -> list[str]:
     """Return the kinds of write that the server has."""
     if not site.is_before_8_0:
-        return list(WRITES)
+        return list(writes)
     lacking = ("client's", "without shard key") if site.is_sharded else ("client's",)
-    return [kind for kind in WRITES if not any(words in kind for words in lacking)]
+    return [kind for kind in writes if not any(words in kind for words in lacking)]
 
 
 @dataclass(frozen=True)
@@ -219,7 +232,9 @@ class Cell:
         database = site.collection.database.name
 
         async def write(key: str) -> None:
-            await done(WRITES[self.kind](client[database].c, self.documents, update))
+            await done(
+                (WRITES | MULTI_WRITES)[self.kind](client[database].c, self.documents, update)
+            )
 
         self._write = api.function(write)
         if self.caller.is_handler:

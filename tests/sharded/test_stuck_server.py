@@ -1,6 +1,7 @@
 """Once a call has raised, the server runs no copy of its write, and a newer value survives.
 
 A document stays locked. The application tries a write four times, and then stores newer values.
+An `update_many` or `delete_many` cannot be stopped, so its four tries leave one copy.
 """
 
 import time
@@ -17,6 +18,7 @@ from saferetry._driver.operation import WRITE_COMMANDS
 from saferetry.errors import RetryRefusedError
 from tests.sharded.cells import (
     ASSIGNMENT,
+    MULTI_WRITES,
     Caller,
     Cell,
     Documents,
@@ -136,3 +138,37 @@ async def test_call_that_has_raised_leaves_no_copy_to_undo_a_newer_write(api, si
         if cell.documents.contents(found) != cell.documents.contents(newer):
             faults[str(cell)].add("undid a newer write")
     assert {name: each for name, each in faults.items() if each} == {}
+
+
+@pytest.mark.usefixtures("patient_handshakes")
+async def test_tries_of_a_multi_document_write_leave_one_copy(api, site):
+    def sessions(cell):
+        query = {"appName": cell.app_name, "active": True, "op": {"$ne": "none"}}
+        query |= {"lsid": {"$exists": True}, "command.aggregate": {"$exists": False}}
+        pipeline = [{"$currentOp": {"allUsers": True, "localOps": True}}, {"$match": query}]
+        return {each["lsid"]["id"] for each in site.servers[0].admin.aggregate(pipeline)}
+
+    async def try_and_count_copies(cell):
+        await cell.warm_up()
+        for _ in range(TRIES):
+            with pytest.raises(PyMongoError) as raised:
+                await cell.call()
+            assert raised.value.timeout or raised.value.error.timeout
+        return len(sessions(cell))
+
+    callers = [*PLAIN, Caller("socket timeout and deadline", SOCKET_TIMEOUT, deadline=30)]
+    cells = [
+        Cell(kind, caller, Documents(number), CommandLog())
+        for number, (kind, caller) in enumerate(product(kinds_on(site, MULTI_WRITES), callers))
+    ]
+    collection = site.collection
+    collection.insert_many(each for cell in cells for each in cell.documents.initial())
+    for cell in cells:
+        cell.connect(api, site, SETTINGS, ASSIGNMENT)
+
+    with collection.database.client.start_session() as session, session.start_transaction():
+        for cell in cells:
+            cell.documents.lock(collection, session)
+        counts = await side_by_side(api, cells, try_and_count_copies)
+    eventually(lambda: not copies(site, cells))
+    assert counts == dict.fromkeys(map(str, cells), 1)

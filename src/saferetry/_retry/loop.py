@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections import defaultdict
 from functools import cached_property
 from typing import Any, NoReturn, cast
@@ -45,8 +46,10 @@ from saferetry._driver.session import CommandObserver, mark_dirty
 from saferetry._driver.timeouts import clients_timeout, remaining_timeout
 from saferetry._driver.topology import STANDALONE_REMEDY
 from saferetry._driver.types import Address, AnySession, Command, Document
+from saferetry._driver.waits import configured_socket_timeout
 from saferetry._retry.client_state import ClientState
 from saferetry._retry.deadlines.max_time import TimeLimit, may_be_limited, needs_whole_budget
+from saferetry._retry.guard import abandoned
 from saferetry._retry.guard.multi_write import MultiWrite, multi_write_of, note_result
 from saferetry._retry.outcome import (
     has_written,
@@ -131,8 +134,9 @@ class RetryLoop(CommandObserver):
             self._emit("refused", exc)
             raise
         except BaseException:
-            if self._multi_write:
+            if self._multi_write and self._connection:
                 self._multi_write.remember_failure()
+                self._multi_write.remember_copy(self._attempt.command, self._connection)
             raise
         finally:
             self._attempt.close()
@@ -148,6 +152,8 @@ class RetryLoop(CommandObserver):
             except PyMongoError as exc:
                 self._failures += 1
                 yield from self._prepare_retry_or_raise(unwrap(exc))
+            except abandoned.RepeatError as repeat:
+                yield from self._wait_for_copies(repeat.earlier)
             except UnsafeResendError as exc:
                 self._decline_resend(exc)
             except RetryRefusedError:  # nothing was sent, so the session stays clean
@@ -172,6 +178,20 @@ class RetryLoop(CommandObserver):
 
         return backend_of(self._operation.client).run(self._limit.wait_longer(steps()))
 
+    def _wait_for_copies(self, earlier: list[abandoned.AbandonedCopy]) -> Steps[None]:
+        """Hold back the repeat of a multi-document write, for no less than a send would wait."""
+        client = self._operation.client
+        budget = max(self._whole_budget, configured_socket_timeout(client.options))
+        if remaining_timeout() is not None:
+            budget = math.inf
+        try:
+            yield from abandoned.wait_for(earlier, client, budget, self._retry_log)
+        except NetworkTimeout as exc:
+            self._emit("gave_up", exc)
+            error = wrap(exc, self._operation.bulk)
+            error.__notes__ = list(exc.__notes__)
+            raise error from error.__cause__
+
     def on_command(self, command: Command, connection: Connection, *, is_retryable: bool) -> None:
         """Refuse the repetition of a multi-document write, and inject `maxTimeMS`."""
         operation = self._operation
@@ -190,10 +210,10 @@ class RetryLoop(CommandObserver):
         if self._txn_number is None and not is_retryable and not operation.is_read:
             self._multi_write = self._multi_write or multi_write_of(operation, command)
         if self._multi_write:
-            self._multi_write.on_command()
+            self._multi_write.on_command(connection)
+        attempt.command = command
         self._connection = connection
         attempt.was_sent = True
-        attempt.command = command
         if operation.bulk is not None and connection.is_mongos:
             attempt.routers[connection.address] = False
         txn_number = command["txnNumber"] if is_retryable else 0

@@ -10,9 +10,6 @@ outcome counts as applied, but any doubt about what the application means lets t
 
 from __future__ import annotations
 
-import asyncio
-import threading
-import weakref
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -24,12 +21,15 @@ from pymongo.errors import BulkWriteError, ClientBulkWriteException, PyMongoErro
 
 from saferetry._base import clock
 from saferetry._base.error_codes import Code, classify
-from saferetry._base.steps import Steps, current_task
+from saferetry._base.steps import Steps
 from saferetry._driver.bulk import Namespace, WriteOperation, write_errors_in
+from saferetry._driver.connection import Connection
 from saferetry._driver.operation import CODEC_ERRORS, Operation
 from saferetry._driver.removal import Removal
 from saferetry._driver.resend import writes_of
 from saferetry._driver.types import Command, Document
+from saferetry._retry.guard import abandoned
+from saferetry._retry.guard.caller import Caller
 from saferetry._retry.guard.repeatable import is_guard_off
 from saferetry._retry.guard.write_analysis import accumulates, is_multi, lasting
 from saferetry._retry.guard.write_comparison import FailedStatements, has_generated_id
@@ -57,22 +57,10 @@ class _FailedWrite:
     statements: FailedStatements
     accumulates: bool  # otherwise a repetition does harm only by inserting under other `_id`s
     may_insert: bool
-    thread: threading.Thread
-    task: weakref.ref[asyncio.Task[Any]] | None
+    caller: Caller
     expires: float  # monotonic time
     # The later deletes of its own thread that may have removed its documents. Any ends the refusal.
     deletes: int = 0
-
-    @property
-    def applies_to_caller(self) -> bool:
-        """Whether the caller may be retrying this write.
-
-        A finished task stands for its whole thread: `asyncio.wait_for` uses one for each attempt.
-        """
-        if self.thread is not threading.current_thread():
-            return False
-        task = None if self.task is None else self.task()
-        return task is None or task is current_task() or task.done()
 
     def is_undone_by(self, removal: Removal) -> bool:
         """Return whether a delete or drop of the current caller may remove what this write did.
@@ -81,7 +69,7 @@ class _FailedWrite:
         count if they leave nothing, or may be the first step of a reload that a pool carries out.
         """
         may_begin_reload = removal.extent == "some" and not self.accumulates
-        is_related = self.applies_to_caller or removal.extent == "all" or may_begin_reload
+        is_related = self.caller.is_current or removal.extent == "all" or may_begin_reload
         return is_related and any(map(removal.affects, self.namespaces))
 
 
@@ -137,7 +125,7 @@ def multi_write_of(operation: Operation, command: Document) -> MultiWrite | None
 class MultiWrite:
     """Follows the commands of one multi-document write, and remembers it if it fails.
 
-    Its statements are analysed only if it fails, or if another write to its collections has.
+    Its statements are analysed only if it fails, or if another write has.
 
     Args:
         operation: the driver's operation.
@@ -175,7 +163,7 @@ class MultiWrite:
             if (
                 failed.namespaces == namespaces
                 and not failed.deletes
-                and failed.applies_to_caller
+                and failed.caller.is_current
                 and failed.statements.are_repeated_by(
                     self._writes, self._let, operation.codec_options
                 )
@@ -184,15 +172,18 @@ class MultiWrite:
             ):
                 raise RetryRefusedError(_REFUSAL)
 
-    def on_command(self) -> None:
+    def on_command(self, connection: Connection) -> None:
         """Note that one of its commands is about to be sent, for the first time or again.
 
         Raises:
             RetryRefusedError: it is the first, and the write repeats a failed one.
+            RepeatError: it is the first, and must wait for an earlier copy. This happens only once.
         """
         if not self._has_started:
             self.refuse_if_repeated()  # a new client has discovered its servers only now
-        self._has_started = True
+            self._has_started = True
+            if abandoned.copies and self._may_pile_up:
+                abandoned.check_not_repeated(self._operation, self._writes, self._let, connection)
         self._possible_writes += 1
         self._awaits_reply = True
 
@@ -212,6 +203,7 @@ class MultiWrite:
         is_encoding_error = isinstance(exc, CODEC_ERRORS) and not isinstance(exc, InvalidBSON)
         if is_encoding_error and self._awaits_reply:
             self._possible_writes -= 1
+            self._awaits_reply = False
         failed = self._writes if isinstance(exc, WriteError) else []
         if bulk is not None:
             failed = [self._writes[error["index"]] for error in bulk.write_errors]
@@ -242,7 +234,6 @@ class MultiWrite:
         if not (has_accumulated or has_unreported_inserts):
             return
         operation = self._operation
-        task = current_task()
         failed = _FailedWrite(
             servers=self._servers,
             namespaces=operation.namespaces,
@@ -253,11 +244,24 @@ class MultiWrite:
             may_insert=any(
                 each.kind == "insert" or each.statement.get("upsert") for each in applied
             ),
-            thread=threading.current_thread(),
-            task=None if task is None else weakref.ref(task),
+            caller=Caller(),
             expires=clock.monotonic() + REFUSAL_WINDOW,
         )
         _failures.add(failed)
+
+    def remember_copy(self, command: Document, connection: Connection) -> None:
+        """Record a write that has failed, if the server may still be running its latest command."""
+        if not (self._awaits_reply and "lsid" in command and self._may_pile_up):
+            return
+        # An `$inc` that the guard lets through is new work, which a wait in vain would drop.
+        if not any(map(accumulates, lasting(self._writes))):
+            send = abandoned.Send(connection.address, command["lsid"]["id"])
+            abandoned.remember(self._operation, self._writes, self._let, self._started, send)
+
+    @property
+    def _may_pile_up(self) -> bool:
+        """Whether its repeats are to wait. A retryable write has no multi-document statement."""
+        return not (self._operation.is_retryable or is_guard_off.get()) and self.has_multi_statement
 
     @cached_property
     def _writes(self) -> Sequence[WriteOperation]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import datetime as dt
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
 from typing import Any
@@ -65,6 +65,11 @@ def has_generated_id(write: WriteOperation, sample: ObjectId) -> bool:
     return write.kind == "insert" and _is_own(write.statement.get("_id", sample), sample)
 
 
+def digest_of_filters(writes: Iterable[WriteOperation], codec: CodecOptions[Any]) -> bytes:
+    """Return a hash of what these updates and deletes select."""
+    return _digest([[*write.namespace, write.statement["q"]] for write in writes], codec)
+
+
 class FailedStatements:
     """The fingerprints of a write that has just failed. It keeps no document.
 
@@ -98,6 +103,7 @@ class FailedStatements:
         self, writes: Sequence[WriteOperation], let: Document | None, codec: CodecOptions[Any]
     ) -> bool:
         """Return whether a later write is the same. The first difference ends the comparison."""
+        self._latest = max(self._latest, clock.since_epoch())  # a copy can run for hours
         return (
             len(writes) == len(self._originals)
             and all(

@@ -56,19 +56,32 @@ def check_no_copy_is_running(resend: Resend) -> Steps[None]:
 
 def _is_running_on(address: Address, resend: Resend) -> Steps[bool | None]:
     """Return whether a mongos has a copy; None if it has missed all lookups."""
-    # The lookup may use the write's session itself.
-    query = {"lsid.id": resend.command["lsid"]["id"], "command.aggregate": {"$exists": False}}
-    operations = {"localOps": True, "idleSessions": False}  # mongos lists ended transactions too
-    pipeline = [{"$currentOp": operations}, {"$match": query}, {"$count": "copies"}]
-    command: Command = {"aggregate": 1, "pipeline": pipeline, "cursor": {}}
+    session_id = resend.command["lsid"]["id"]
     client = resend.operation.client
     # The resend's own connection comes first, because its pool may have no second one.
     if address == resend.connection.address and not encrypts_commands(client):
         with suppress(UnsafeResendError):  # as under the strict Stable API
-            reply = yield from resend.probe("admin", command, same_txn_number=False)
+            reply = yield from resend.probe("admin", _lookup(session_id), same_txn_number=False)
             return bool(reply["cursor"]["firstBatch"])
+    return (yield from is_copy_running(client, address, session_id))
+
+
+def is_copy_running(client: AnyClient, address: Address, session_id: object) -> Steps[bool | None]:
+    """Ask a server whether it is running a write of this session.
+
+    Returns:
+        False also if the server is gone or refuses to say; None if it has missed all lookups.
+    """
     with share_of_timeout(0.5, at_most=_MAX_LOOKUPS * _LOOKUP_TIMEOUT):
-        return (yield from _finds_copy(client, command, address))
+        return (yield from _finds_copy(client, _lookup(session_id), address))
+
+
+def _lookup(session_id: object) -> Command:
+    # The lookup may use the write's session itself.
+    query = {"lsid.id": session_id, "command.aggregate": {"$exists": False}}
+    operations = {"localOps": True, "idleSessions": False}  # mongos lists ended transactions too
+    pipeline = [{"$currentOp": operations}, {"$match": query}, {"$count": "copies"}]
+    return {"aggregate": 1, "pipeline": pipeline, "cursor": {}}
 
 
 def _finds_copy(client: AnyClient, command: Command, address: Address) -> Steps[bool | None]:

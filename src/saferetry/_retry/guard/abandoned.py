@@ -1,0 +1,190 @@
+"""Keeps the repeat of an `update_many` or `delete_many` from running beside its earlier copy.
+
+Such a write gets no `maxTimeMS`, because a limit would leave it half applied. It therefore runs on
+after a socket timeout, and each try of the application's loop would add a copy. Instead, a repeat
+waits until the server no longer lists the session of the copy, and is sent then.
+
+A repeat is the same write by the same caller, as for the guard. In addition, an upper bound in its
+filter may have risen, as in a purge of all that is older than 30 days.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from bson import DatetimeMS, ObjectId, Timestamp
+from pymongo.errors import NetworkTimeout
+
+from saferetry._base import backoff, clock
+from saferetry._base.steps import Sleep, Steps
+from saferetry._driver.bulk import WriteOperation
+from saferetry._driver.connection import Connection
+from saferetry._driver.operation import Operation
+from saferetry._driver.timeouts import available_time
+from saferetry._driver.topology import servers_of
+from saferetry._driver.types import Address, AnyClient, Document
+from saferetry._retry.guard.caller import Caller
+from saferetry._retry.guard.write_analysis import is_multi
+from saferetry._retry.guard.write_comparison import FailedStatements, digest_of_filters
+from saferetry._retry.resend.earlier_copies import is_copy_running
+from saferetry._retry.retry_log import RetryLog
+
+# Only a repeat finds out that a copy has ended, so the oldest are forgotten beyond these limits.
+_MAX_COPIES = 256
+_MAX_STATEMENTS = 10_000  # of all but the newest copy
+
+_BOUND_TYPES = (int, float, str, dt.datetime, DatetimeMS, ObjectId, Timestamp)
+_STILL_RUNNING = (
+    "saferetry: nothing was sent, because the server is still running the earlier write that this "
+    "one repeats. Call again to go on waiting for it."
+)
+
+
+class Send(NamedTuple):
+    """The server to which a command was sent, and the id of its session."""
+
+    address: Address
+    session_id: object
+
+
+@dataclass(slots=True, eq=False)
+class AbandonedCopy:
+    """A write whose call has ended without a reply. Of its values, only the bounds are kept."""
+
+    send: Send
+    caller: Caller
+    size: int  # in statements
+    filters: bytes  # a digest, which rules out most other writes cheaply
+    statements: FailedStatements
+    bounds: list[Any]
+    was_seen: bool = False  # whether the server has listed it
+
+
+class RepeatError(Exception):
+    """Keeps a repeat from being sent, and makes the driver release its connection."""
+
+    def __init__(self, earlier: list[AbandonedCopy]) -> None:
+        self.earlier = earlier
+
+
+# Of all threads, oldest first. Each use is one atomic operation, as in the guard.
+copies: dict[AbandonedCopy, None] = {}
+
+
+def remember(
+    operation: Operation,
+    writes: Sequence[WriteOperation],
+    let: Document | None,
+    started: float,
+    send: Send,
+) -> None:
+    """Record a write that was called at this Unix time, and that the server may be running."""
+    size = 0
+    for count, older in enumerate(reversed(copies.copy()), 1):
+        size += older.size
+        if count >= _MAX_COPIES or size > _MAX_STATEMENTS:
+            copies.pop(older, None)
+    writes, bounds, filters = _split_off_bounds(operation, writes)
+    statements = FailedStatements(writes, let, operation.codec_options, started)
+    copies[AbandonedCopy(send, Caller(), len(writes), filters, statements, bounds)] = None
+
+
+def check_not_repeated(
+    operation: Operation,
+    writes: Sequence[WriteOperation],
+    let: Document | None,
+    connection: Connection,
+) -> None:
+    """Compare a write that is about to be sent on a connection with the abandoned ones.
+
+    Raises:
+        RepeatError: it repeats some of them.
+    """
+    # A failover ends the copy on a mongod, but every mongos writes to the same shards.
+    addresses = {connection.address}
+    if connection.is_mongos:
+        addresses.update(server.address for server in servers_of(operation.client))
+    writes, bounds, filters = _split_off_bounds(operation, writes)
+    earlier = [
+        copy
+        for copy in copies.copy()
+        if copy.filters == filters
+        and copy.caller.is_current
+        and copy.send.address in addresses
+        and _none_has_fallen(copy.bounds, bounds)
+        and copy.statements.are_repeated_by(writes, let, operation.codec_options)
+    ]
+    if earlier:
+        raise RepeatError(earlier)
+
+
+def wait_for(
+    earlier: list[AbandonedCopy], client: AnyClient, budget: float, log: RetryLog
+) -> Steps[None]:
+    """Return once these copies have ended, or the server cannot say whether they have.
+
+    Raises:
+        NetworkTimeout: the budget of so many seconds, a timeout or the deadline has ended first.
+    """
+    timeout = NetworkTimeout("timed out while waiting for an earlier copy of this write")
+    timeout.add_note(_STILL_RUNNING)
+    started = clock.monotonic()
+    ends = started + min(budget, available_time())
+    lookups = 0
+    for copy in earlier:
+        while (yield from _is_running(copy, client)):
+            lookups += 1
+            log.warn_if_overdue(timeout, lookups, started)
+            wait, left = backoff.OPERATION.after(lookups), max(ends - clock.monotonic(), 0.0)
+            yield Sleep(min(wait, left))
+            if wait >= left:
+                raise timeout
+        copies.pop(copy, None)
+
+
+def _is_running(copy: AbandonedCopy, client: AnyClient) -> Steps[bool]:
+    answer = yield from is_copy_running(client, copy.send.address, copy.send.session_id)
+    # A lookup that a busy server has missed, or that had no time, leaves the last answer standing.
+    if answer or (answer is not None and available_time()):
+        copy.was_seen = answer
+    return copy.was_seen
+
+
+def _split_off_bounds(
+    operation: Operation, writes: Sequence[WriteOperation]
+) -> tuple[list[WriteOperation], list[Any], bytes]:
+    """Return the writes without their upper bounds, those bounds, and a digest of the filters."""
+    unbounded = list(writes)
+    bounds: list[Any] = []
+    for index, write in enumerate(writes):
+        if is_multi(write):
+            query = _without_bounds(write.statement["q"], bounds)
+            unbounded[index] = write._replace(statement={**write.statement, "q": query})
+    filters = digest_of_filters(filter(is_multi, unbounded), operation.codec_options)
+    return unbounded, bounds, filters
+
+
+def _without_bounds(query: object, bounds: list[Any]) -> object:
+    """Move a filter's upper bounds into a list. Under a negation, `$lt` is a lower bound."""
+    if not isinstance(query, Mapping):
+        return query
+    rest = dict(query)
+    for name, value in query.items():
+        if name in ("$lt", "$lte") and isinstance(value, _BOUND_TYPES):
+            bounds.append(value)
+            rest[name] = 0
+        elif name in ("$and", "$or") and isinstance(value, list | tuple):
+            rest[name] = [_without_bounds(clause, bounds) for clause in value]
+        elif name != "$not":
+            rest[name] = _without_bounds(value, bounds)
+    return rest
+
+
+def _none_has_fallen(before: list[Any], after: list[Any]) -> bool:
+    try:
+        return all(old <= new for old, new in zip(before, after, strict=False))
+    except TypeError:
+        return False
