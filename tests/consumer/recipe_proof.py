@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
 
-from confluent_kafka import Consumer, ConsumerGroupState, TopicPartition
+from confluent_kafka import Consumer, ConsumerGroupState, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import MemberDescription
 from pymongo.database import Database
 
@@ -35,12 +35,19 @@ _VARIABLES = [
     variable
     for language, _, text in _BLOCKS
     if language == "sh"
-    for variable in re.findall(r"^export (\S+)$", text, re.MULTILINE)
+    for variable in re.findall(r"^export (\S+)", text, re.MULTILINE)
 ]
+_BATCH_VARIABLES = [each for each in _VARIABLES if "MAX_POLL_RECORDS" not in each]
 
 _PARTITIONS = 4
+_SINGLE_MESSAGE_DIVISOR = 25  # a loop with a call for each message gets that many times fewer
 _TIMEOUT = 120.0  # seconds for each thing that is awaited
 _UNAUTHORIZED = 13
+_COORDINATOR_IS_STARTING = (
+    KafkaError.NOT_COORDINATOR,
+    KafkaError.COORDINATOR_NOT_AVAILABLE,
+    KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
+)
 # By default, Kafka waits up to 45 seconds for a member that has died.
 _SESSION = {"session.timeout.ms": 4_000, "heartbeat.interval.ms": 500}
 
@@ -112,6 +119,7 @@ class RecipeRun:
         self, program: str, kafka: Broker, port: int, database: Database, folder: Path
     ) -> None:
         self._program = program
+        self._takes_batches = "for message in consumer:" not in program
         self._kafka = kafka
         self._port = port
         self._database = database
@@ -123,10 +131,15 @@ class RecipeRun:
         self._observer = Consumer({"bootstrap.servers": kafka.address, "group.id": self._name})
         self._trap: _Trap | None = None
         self._produced = 0
+        self._invalid = 0
+        self._replies_to_lose = 2  # of each command, because PyMongo's own retry hides one loss
         self._outcome = Outcome(errors=self._fleet.errors)
 
     def run(self) -> Outcome:
-        """Produce 5,000 messages, a part of them during each fault, and count their effects."""
+        """Produce messages during each fault, and count their effects.
+
+        A loop over batches gets 5,000 messages in all, and a loop over single ones gets 200.
+        """
         self._kafka.create_topic(self._name, _PARTITIONS)
         faults = {
             "lost replies": self._lose_replies,
@@ -137,12 +150,26 @@ class RecipeRun:
             "expulsion": self._expel,
         }
         with self._observer, self._proxies, self._fleet.running(1):
+            self._wait_for("the group's coordinator", self._has_coordinator)
             for name, inject in faults.items():
                 inject()
                 self._wait_until_committed()
                 before = self._outcome.damage
                 self._outcome.damage = self._measure_damage()
                 self._outcome.doubled_by[name] = self._outcome.damage.doubled - before.doubled
+        self._outcome.damage = self._measure_damage()
+        return self._outcome
+
+    def run_with_failures(self, invalid: list[bytes]) -> Outcome:
+        """Produce these invalid messages, and then valid ones, for one of which MongoDB fails."""
+        self._kafka.create_topic(self._name, _PARTITIONS)
+        self._kafka.produce_many(self._name, invalid, partition=0)
+        self._invalid = len(invalid)
+        self._replies_to_lose = 0
+        with self._observer, self._proxies, self._fleet.running(1):
+            self._wait_for("the group's coordinator", self._has_coordinator)
+            self._fail_a_batch()
+            self._wait_until_committed()
         self._outcome.damage = self._measure_damage()
         return self._outcome
 
@@ -212,8 +239,7 @@ class RecipeRun:
     def _choose_fault(self, member: str, name: str, frame: bytes) -> Fault | None:
         self._outcome.bulk_writes += _is_bulk_write(name, frame)
         lost = self._outcome.lost_replies
-        # Twice, because PyMongo's own retry hides a single loss.
-        if name in ("update", "commitTransaction") and lost[name] < 2:
+        if name in ("update", "commitTransaction") and lost[name] < self._replies_to_lose:
             return Fault("close", on_hit=lambda: lost.update([name]))
         trap = self._trap
         return trap.fault_for(member, name, frame) if trap else None
@@ -226,6 +252,7 @@ class RecipeRun:
         keywords = ", ".join(f"{name.replace('.', '_')}={ms}" for name, ms in _SESSION.items())
         replacements = {
             "mongodb://localhost:27017/shop?replicaSet=rs0": proxy.uri(self._name, appName=member),
+            "mongodb://localhost:27017/shop": proxy.uri(self._name, appName=member),
             "localhost:9092": self._kafka.address,
             '"payments"': repr(self._name),
             '"group.id": "billing"': f'"group.id": {self._name!r}, **{_SESSION}',
@@ -238,9 +265,12 @@ class RecipeRun:
         file = self._folder / member / "consumer.py"
         file.parent.mkdir()
         file.write_text(program, encoding="utf-8")
-        return [shutil.which("env"), *_VARIABLES, sys.executable, str(file)]
+        variables = _BATCH_VARIABLES if self._takes_batches else _VARIABLES
+        return [shutil.which("env"), *variables, sys.executable, str(file)]
 
     def _produce(self, count: int) -> None:
+        if not self._takes_batches:
+            count //= _SINGLE_MESSAGE_DIVISOR
         numbers = range(self._produced, self._produced + count)
         for partition in range(_PARTITIONS):
             payments = [
@@ -280,14 +310,25 @@ class RecipeRun:
         group = self._kafka.admin.describe_consumer_groups([self._name])[self._name].result()
         return group.state, group.members
 
+    def _has_coordinator(self) -> bool:
+        """A new broker names the group's coordinator before that is ready to answer."""
+        try:
+            self._committed()
+        except KafkaException as error:
+            if error.args[0].code() not in _COORDINATOR_IS_STARTING:
+                raise
+            return False
+        return True
+
     def _committed(self) -> int:
-        """Return the sum of the group's offsets.
+        """Return the sum of the group's offsets, less the invalid messages.
 
         The admin client's `list_consumer_group_offsets` would crash the process if the broker has
         no group coordinator yet.
         """
         partitions = [TopicPartition(self._name, each) for each in range(_PARTITIONS)]
-        return sum(max(0, each.offset) for each in self._observer.committed(partitions, _TIMEOUT))
+        committed = self._observer.committed(partitions, _TIMEOUT)
+        return sum(max(0, each.offset) for each in committed) - self._invalid
 
     def _measure_damage(self) -> Damage:
         found = Counter({each["_id"]: each["cents"] for each in self._database.accounts.find()})
