@@ -160,6 +160,26 @@ def test_library_that_builds_its_own_client(shop: Shop, tmp_path: Path) -> None:
     assert shop.db.notes.distinct("_id") == ["outside"]
 
 
+def test_rabbitmq_acknowledges_only_committed_work_and_its_redelivery(shop, monkeypatch) -> None:
+    """The test calls the callback as pika does, so it needs neither pika nor a broker."""
+    monkeypatch.setitem(sys.modules, "pika", mock.Mock())
+    recipe = importlib.import_module("rabbit_shop")
+    acknowledged = []
+    channel = mock.Mock(basic_ack=lambda tag: acknowledged.append((tag, shop.orders("item"))))
+
+    def deliver(tag: int, message_id: str, body: bytes) -> None:
+        properties = mock.Mock(message_id=message_id)
+        recipe.on_message(channel, mock.Mock(delivery_tag=tag), properties, body)
+
+    with recipe.client:
+        deliver(1, "k", b"book")
+        deliver(2, "k", b"book")
+        with pytest.raises(UnicodeDecodeError):
+            deliver(3, "invalid", b"\xff")
+    assert acknowledged == [(1, [["book"]]), (2, [["book"]])]
+    assert shop.replies_were_lost()
+
+
 def test_change_stream(shop: Shop) -> None:
     recipe = importlib.import_module("stream_shop")
     with recipe.client:
