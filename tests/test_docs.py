@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.metadata
 import json
+import logging
 import os
 import re
 import shlex
@@ -20,6 +21,7 @@ import pytest
 
 import saferetry
 from saferetry import Settings, errors, events
+from saferetry._demo import demo
 from saferetry._demo.binaries import RELEASES
 from saferetry._demo.ports import reserve_port
 from tests.conftest import RawClient
@@ -229,6 +231,18 @@ def test_the_readme_names_the_drivers_that_pip_installs() -> None:
     assert f"pymongo<{major}.{int(newest) + 1},>={oldest}" in (
         importlib.metadata.requires("saferetry") or []
     )
+
+
+@pytest.mark.server
+def test_the_readme_quotes_what_the_demo_prints(monkeypatch, capsys) -> None:
+    blocks = BLOCK.findall((ROOT / "README.md").read_text(encoding="utf-8"))
+    (quoted,) = (text for language, _, text in blocks if language == "text")
+    number = re.compile(r"^(\d+)\. ", re.MULTILINE)
+    scenarios = [demo.SCENARIOS[int(each) - 1] for each in number.findall(quoted)]
+    monkeypatch.setattr(demo, "SCENARIOS", scenarios)
+    monkeypatch.setattr(logging.getLogger("saferetry"), "handlers", [])  # the demo adds one
+    demo.run(include_extra=False, report=None)
+    assert number.sub("", quoted) in number.sub("", capsys.readouterr().out)
 
 
 def test_the_docs_and_the_matrix_name_the_pinned_servers():
