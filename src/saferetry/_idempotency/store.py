@@ -1,17 +1,6 @@
 """Idempotency records, one for each completed call, in the collection `saferetry_records`.
 
-_id:       {app, handler, key}, and `delivery` if the call has only read and left the key unused
-function:  the handler's qualified name
-arguments: the fingerprint of the arguments
-arguments_v2: what that fingerprint leaves out; release 0.2 ignores it
-message:   the hash of the Kafka message whose position is the key, if there is one
-batch:     in place of `arguments` and a result, for a message that was processed in a batch
-attempt:   which attempt committed, if the arguments are mutable
-databases: for a method, those that its object refers to
-result:    the return value in BSON's types
-result_v2: its exact form, if the return annotation needs one; release 0.2 ignores it
-created:   when the call was made, by the server's clock; releases 0.2 and 0.3 ignore it
-expires:   when the TTL index removes the record
+docs/contributing/stored-formats.md#idempotency-records describes their fields.
 """
 
 from __future__ import annotations
