@@ -103,13 +103,13 @@ async def test_replay_neither_repeats_nor_loses_a_new_key(service, customers):
 
 
 @pytest.mark.parametrize("buffer_writes", [False, True])
-def test_new_keys_survive_a_divided_batch(shop, whole_batches, replay_disabled, buffer_writes, api):
+def test_new_keys_survive_a_divided_batch(shop, whole_batches, buffer_writes, api):
     create_collections(shop.db)
     app = shop.app(client=saferetry.AsyncMongoClient if api.is_async else saferetry.MongoClient)
     customers = Customers(app.client[shop.db.name])
     seen = []
 
-    @app.topic(shop.name, dead_letters=shop.dead, buffer_writes=buffer_writes)
+    @app.topic(shop.name, dead_letters=shop.dead, max_batch_size=20, buffer_writes=buffer_writes)
     @api.function
     async def handle(message):
         name = message.value().decode()
@@ -118,10 +118,10 @@ def test_new_keys_survive_a_divided_batch(shop, whole_batches, replay_disabled, 
         if name == "bad":
             raise HandlerError
 
-    good = ["ann", "ann", "bob", "bob", "cy", "dee"]
+    good = sorted(2 * ["ann", "bob", "cy", "dee", "eve"])
     shop.produce([*good, "bad"])
     shop.consume(app)
-    assert seen.count("dee") > 1
+    assert seen.count("eve") > 2
     assert decrypted(shop.db) == good
 
 

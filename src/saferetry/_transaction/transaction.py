@@ -364,10 +364,7 @@ class ServerTransaction(Transaction, StatementExecutor):
                 return (yield from self._execute_outside(operation))
             if key_vaults and self._reads_committed_keys(operation):
                 return (yield from self._read_outside(operation))
-            if self._changed_vaults:
-                yield from self._catch_up_with_keys(operation)
-            if not operation.is_read:
-                self._written_collections |= targets_of(operation)
+            yield from self._catch_up_with_keys(operation)
             contention = self.budget.contention
             started = clock.monotonic() - contention.seconds_behind_others
             transactions = self._sender.transactions
@@ -431,8 +428,10 @@ class ServerTransaction(Transaction, StatementExecutor):
             raise
 
     def _catch_up_with_keys(self, operation: Operation) -> Steps[None]:
-        """Give a statement on a key vault a snapshot with the keys that the handler has changed."""
-        if self._changed_vaults & targets_of(operation):
+        """Note a statement's writes, and replay if it needs data keys that the snapshot lacks."""
+        if not operation.is_read:  # any collection may later turn out to be a vault
+            self._written_collections |= targets_of(operation)
+        if self._changed_vaults and self._changed_vaults & targets_of(operation):
             self._refuse_endless_reruns(operation, "a write to a key vault with a new data key")
             self._changed_vaults.clear()
             yield from self._sender.suspend()
