@@ -181,6 +181,15 @@ async def test_collation_of_the_collection_is_respected(service):
     await compare_with_pymongo(service, [*FIRST_REJECTIONS, first, *OTHERS, last])
 
 
+async def test_simple_collation_counts_as_none(service, monkeypatch):
+    prepare(service, [], [{"_id": str(n)} for n in range(0, SIZE, 2)])
+    # As MongoDB 9.0 can report it.
+    index = {**service.plain_db.c.index_information()["_id_"], "collation": {"locale": "simple"}}
+    monkeypatch.setattr(type(service.db.c), "index_information", lambda _: {"_id_": index})
+    operations = inserts({"_id": str(n)} for n in range(SIZE))
+    assert await compare_with_pymongo(service, operations) < WORK_PER_OPERATION * SIZE
+
+
 async def test_write_conflict_during_the_search_changes_nothing(service, admin):
     unique, existing, operations = CASES["existing ids"]
     prepare(service, unique, existing)

@@ -114,7 +114,9 @@ def unique_indexes(client: AnyClient, namespaces: Iterable[Namespace]) -> Steps[
         information: dict[str, Document] = yield collection.index_information
         id_index, others = _ID_INDEX, []
         for spec in information.values():
-            index = UniqueIndex(tuple(field for field, _ in spec["key"]), "collation" in spec)
+            # MongoDB 9.0 can also report the absence of a collation, as "simple" (SERVER-89953).
+            locale = spec.get("collation", {}).get("locale", "simple")
+            index = UniqueIndex(tuple(field for field, _ in spec["key"]), locale != "simple")
             if index.fields == _ID_INDEX.fields:
                 id_index = index if index.has_collation else id_index
             elif spec.get("unique") or spec.get("prepareUnique"):
