@@ -41,6 +41,12 @@ def test_wrapping_makes_no_difference(wrapper, code):
     assert classify(error).is_overload == (code == 462)
 
 
+@pytest.mark.parametrize("wrapper", ["command", "mongos"])
+@pytest.mark.parametrize("code", [471, 473, 479, 485, 488])
+def test_interruptions_of_newer_servers_may_pass(wrapper, code):
+    assert classify(WRAPPERS[wrapper](code)) is (Fault.OVERLOAD if code == 473 else Fault.TRANSIENT)
+
+
 def test_write_concern_error_outweighs_a_duplicate():
     error = BulkWriteError({"writeErrors": [{"code": 11000}], "writeConcernErrors": [{"code": 2}]})
     assert (classify(error).is_infrastructure, code_of(error)) == (True, 2)

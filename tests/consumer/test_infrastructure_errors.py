@@ -58,6 +58,16 @@ def test_transient_error_pauses_for_as_long_as_it_lasts(
     assert shop.effects == ["good"]
 
 
+def test_worker_outlasts_an_interruption_due_to_overload(shop, admin, monkeypatch):
+    shorten_backoff(monkeypatch, 0.0, "OVERLOAD")
+    shop.produce(["good"])
+    app = shop.app()
+    add_wrapping_handler(shop, app)
+    with fail_command(admin, app_name=shop.name, commands=["insert"], errorCode=473, times=3):
+        shop.consume(app)
+    assert shop.effects == ["good"]
+
+
 def test_failure_across_an_election_does_not_dead_letter_the_message(shop, admin):
     shop.produce(["good"])
     app = shop.app()

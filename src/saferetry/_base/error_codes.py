@@ -72,6 +72,7 @@ class Code(IntEnum):
     RATE_LIMIT_EXCEEDED = 449
     POOLED_CONNECTION_ACQUISITION_REJECTED = 450
     INGRESS_REQUEST_RATE_LIMIT_EXCEEDED = 462
+    INTERRUPTED_DUE_TO_OVERLOAD = 473
     TOO_MANY_OPEN_TRANSACTIONS = 509
     NOT_WRITABLE_PRIMARY = 10107
     DUPLICATE_KEY = 11000
@@ -89,7 +90,7 @@ class Code(IntEnum):
 # Transient if the same credentials worked before: a server that is starting rejects them.
 AUTHENTICATION_CODES = frozenset({Code.AUTHENTICATION_FAILED, Code.ATLAS_ERROR})
 
-# The category SystemOverloadedError, and the limit on open transactions.
+# An overloaded server has not begun the operation, unlike with `INTERRUPTED_DUE_TO_OVERLOAD`.
 OVERLOAD_CODES = frozenset(
     {
         Code.ADMISSION_QUEUE_OVERFLOW,
@@ -146,6 +147,10 @@ _TRANSIENT_CODES = OVERLOAD_CODES | {
     402,  # ResourceExhausted
     406,  # MigrationBlockingOperationCoordinatorCleaningUp
     412,  # UpdatesStillPending
+    471,  # InterruptedDueToAddShard
+    479,  # IFRFlagRetry
+    485,  # InterruptedDueToTimeseriesUpgradeDowngrade
+    488,  # PrimaryOnlyServiceInitializing
     50915,  # BackupCursorOpenConflictWithCheckpoint
     # SnapshotError, and stale routing information.
     150,  # StaleEpoch
@@ -322,7 +327,7 @@ class Fault(Enum):
         REQUEST: the data or the command is wrong, or the error is not the driver's.
         PERMANENT: the infrastructure needs an operator, as for a full disk or a missing privilege.
         TRANSIENT: a later attempt may succeed.
-        OVERLOAD: the server has rejected the operation to shed load.
+        OVERLOAD: the server has rejected or interrupted the operation to shed load.
         BACKPRESSURE: overload, after the driver has already retried as the server asked.
     """
 
@@ -366,7 +371,7 @@ def classify(exc: BaseException | None, *, has_authenticated: bool = False) -> F
     if _has_label(wrapped, reported, OVERLOADED_LABEL):
         was_retried = codes and _has_label(wrapped, reported, RETRYABLE_LABEL)
         return Fault.BACKPRESSURE if was_retried else Fault.OVERLOAD
-    if codes & OVERLOAD_CODES:
+    if codes & OVERLOAD_CODES or Code.INTERRUPTED_DUE_TO_OVERLOAD in codes:
         return Fault.OVERLOAD
     if (
         any(isinstance(error, ConnectionFailure) for error in wrapped)
