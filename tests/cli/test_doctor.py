@@ -11,6 +11,7 @@ from saferetry._cli.main import main
 from tests.cli.runner import run_cli
 from tests.support import Mongod, app_name, fail_command
 from tests.support.driving import short_heartbeats
+from tests.support.srv import SrvName
 
 __all__ = ["short_heartbeats"]
 
@@ -75,6 +76,23 @@ def test_a_uri_without_a_database_is_an_error_and_no_other_database_is_examined(
     assert result.exit_code == 1
     assert [topic for topic in findings if findings[topic]["is_wrong"]] == ["database"]
     assert findings.keys().isdisjoint({"rights", "records", "outbox", "facts"})
+
+
+@pytest.mark.parametrize(("code", "is_reported"), [(8000, True), (13, False)])
+def test_atlas_tier_that_cannot_release_locks_is_only_a_warning(mongod, admin, code, is_reported):
+    name = app_name()
+    refusal = {"commands": ["aggregate"], "namespace": "admin.$cmd.aggregate", "errorCode": code}
+    with fail_command(admin, app_name=name, **refusal):
+        result = run_cli("doctor", f"{database_uri(mongod)}&appName={name}", "--json")
+    changes = {finding["topic"]: finding["change"] for finding in json.loads(result.output)}
+    assert ("M10" in changes.get("locks", ""), result.exit_code) == (is_reported, 0)
+
+
+def test_dns_outage_is_not_blamed_on_the_uri():
+    name = SrvName()
+    with name.failing():
+        assert "name servers" in required_changes(name.uri)["server"]
+    assert required_changes(name.uri) == {"server": "correct the URI"}
 
 
 def test_both_servers_can_come_from_the_environment(mongod, kafka, monkeypatch):

@@ -19,7 +19,7 @@ from pymongo.read_preferences import ReadPreference
 
 from saferetry._base import own_collections
 from saferetry._base.deadline import DEFAULT_POLL_INTERVAL_MS, POLL_MARGIN, Deadline
-from saferetry._base.error_codes import Code
+from saferetry._base.error_codes import Code, is_dns_outage
 from saferetry._base.logins import is_rejected_login
 from saferetry._base.steps import run
 from saferetry._base.validation import extra
@@ -142,6 +142,7 @@ def _examine_mongodb(uri: str, versions: str, *, with_facts: bool) -> Iterator[F
             yield _check_privileges(database)
             yield _check_record_expiry(database, state_of(client).settings.keep_days)
             yield from _check_pending_work(database)
+            yield from _check_atlas_tier(client)
             if _is_mongos(hello):
                 yield from _check_sharding(database)
             if with_facts:
@@ -180,6 +181,8 @@ def _explain_failure(error: Exception, uri: str) -> Finding:
             change += "; add authSource=admin if the user was created there"
     elif isinstance(error, OperationFailure):
         change = "the server rejected a check: look for this error in its log"
+    elif is_dns_outage(error):
+        change = "check this machine's name servers, which have not resolved the URI's SRV name"
     elif not isinstance(error, ConnectionFailure):
         change = "correct the URI"
     elif "SSL" in found:
@@ -300,6 +303,21 @@ def _check_privileges(database: Database[_Document]) -> Finding:
         f'run in mongosh: db.getSiblingDB("{auth_source}").grantRolesToUser("{user}", {roles})',
         is_wrong=True,
     )
+
+
+def _check_atlas_tier(client: MongoClient[_Document]) -> Iterator[Finding]:
+    """Try the lookup of abandoned transactions. The tiers that refuse it cannot end them either."""
+    try:
+        client.admin.aggregate([{"$currentOp": {"localOps": True}}, {"$limit": 1}]).close()
+    except OperationFailure as exc:
+        if exc.code == Code.ATLAS_ERROR:
+            yield Finding(
+                "locks",
+                "Atlas refuses $currentOp, as Free and Flex clusters do, which also lack "
+                "killSessions: if a process dies in a handler, the documents that it has written "
+                "stay locked for up to 90 s",
+                "use a dedicated cluster (M10 or larger) in production",
+            )
 
 
 def _check_anonymous_access(database: Database[_Document]) -> Finding:
