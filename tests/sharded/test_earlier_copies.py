@@ -1,10 +1,12 @@
 """A mongos that misses one question may still be running the first send of a bulk write."""
 
-from contextlib import ExitStack, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
 
 import pymongo
 import pytest
 from pymongo import UpdateOne
+from pymongo.errors import ConnectionFailure
 
 from saferetry._base import backoff
 from tests.support import CommandLog, wait_until_idle
@@ -123,6 +125,34 @@ async def test_mongos_that_has_reported_a_copy_is_not_taken_for_dead_when_it_is_
     options = {"appName": service.app.name, "socketTimeoutMS": 500, **login}
     client = service.api.client(cluster.uri(), log, server_selector=choose_mongos, **options)
     with slow_first_send(cluster, service, 3_000), ExitStack() as stack:
+        await done(client[prices.database.name].prices.bulk_write(REQUESTS))
+    wait_until_idle(cluster.shard_admins["b"], service.app.name)
+    assert service.plain_db.prices.find_one()["n"] == 7
+
+
+@pytest.mark.usefixtures("patient_handshakes")
+async def test_mongos_that_is_shutting_down_is_not_taken_for_dead(cluster, service, prices, login):
+    def shut_down():
+        with suppress(ConnectionFailure):
+            cluster.router_admins[1].admin.command("shutdown", timeoutSecs=6)
+
+    class Listener(CommandLog):
+        def failed(self, event):
+            super().failed(event)
+            if len(self.failures) == 1:
+                pool.submit(shut_down)
+
+    def choose_mongos(servers):
+        port = cluster.routers[0 if log.sends("update") else 1].port
+        return [each for each in servers if each.address[1] == port]
+
+    log = Listener()
+    options = {"appName": service.app.name, "socketTimeoutMS": 500, **login}
+    client = service.api.client(cluster.uri(), log, server_selector=choose_mongos, **options)
+    with slow_first_send(cluster, service, 5_000), ExitStack() as stack:
+        stack.callback(cluster.router_admins[1].list_database_names)  # reconnects
+        stack.callback(cluster.routers[1].restart)
+        pool = stack.enter_context(ThreadPoolExecutor(1))
         await done(client[prices.database.name].prices.bulk_write(REQUESTS))
     wait_until_idle(cluster.shard_admins["b"], service.app.name)
     assert service.plain_db.prices.find_one()["n"] == 7

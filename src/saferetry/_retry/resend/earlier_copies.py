@@ -22,11 +22,12 @@ from pymongo.errors import NetworkTimeout, PyMongoError, ServerSelectionTimeoutE
 
 from saferetry._base import backoff
 from saferetry._base.deadline import bounded_sleep
-from saferetry._base.error_codes import classify
+from saferetry._base.error_codes import Code, classify, code_of
 from saferetry._base.steps import Steps
 from saferetry._driver.admin import admin_command, encrypts_commands
 from saferetry._driver.resend import Resend, UnsafeResendError
 from saferetry._driver.timeouts import remaining_timeout, share_of_timeout
+from saferetry._driver.topology import servers_of
 from saferetry._driver.types import Address, AnyClient, Command
 
 _LOOKUP_TIMEOUT = 2.0  # seconds
@@ -38,7 +39,8 @@ def check_no_copy_is_running(resend: Resend) -> Steps[None]:
 
     One that cannot be selected has probably died together with its copy, and is not asked again.
     The same goes for one that misses several lookups in a row, unless it has already reported the
-    copy: over a long wait, a mongos that is merely busy is bound to miss some.
+    copy: over a long wait, a mongos that is merely busy is bound to miss some. One that is shutting
+    down cannot be asked, and counts as running the copy until it has gone.
 
     Raises:
         NetworkTimeout: one has not, so the resend must be tried later.
@@ -95,10 +97,18 @@ def _finds_copy(client: AnyClient, command: Command, address: Address) -> Steps[
             with pymongo.timeout(_LOOKUP_TIMEOUT):
                 reply = yield from admin_command(client, command, address)
         except ServerSelectionTimeoutError:
-            return False
+            return _is_shutting_down(client, address)
         except PyMongoError as exc:
             if not (exc.timeout or classify(exc).may_pass):
                 return False
         else:
             return bool(reply["cursor"]["firstBatch"])
     return None
+
+
+def _is_shutting_down(client: AnyClient, address: Address) -> bool:
+    """Return whether a server is in quiesce mode, where it fails `hello` but works on for 15 s."""
+    return any(
+        server.address == address and code_of(server.error) == Code.SHUTDOWN_IN_PROGRESS
+        for server in servers_of(client)
+    )
