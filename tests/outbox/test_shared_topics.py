@@ -10,6 +10,7 @@ from saferetry import App
 from saferetry._base import clock
 from saferetry._outbox.relay.proof import Proof
 from tests.outbox.publisher import TIMEOUT, Publisher, open_transaction
+from tests.support import eventually
 from tests.support.commands import CommandLog
 
 pytestmark = [pytest.mark.apache_kafka, pytest.mark.timeout(300)]
@@ -101,3 +102,32 @@ def test_an_open_transaction_is_named_and_nothing_is_resent_while_messages_keep_
             assert f"{shop.name}/0, which has an open transaction" in caplog.text
         publisher.wait_until_sent()
     assert publisher.received() == list("abcd")
+
+
+def test_a_transaction_in_several_partitions_causes_one_warning(open_shop, monkeypatch, caplog):
+    def wait_for_sweeps():
+        looks.clear()
+        eventually(lambda: len(looks) > 2 * len(KEYS))
+
+    def note_look(*args):
+        looks.append(args)
+        return lacks_marker(*args)
+
+    looks, lacks_marker = [], Proof._lacks_marker
+    proofs_clock = SimpleNamespace(monotonic=lambda: 0, sleep=clock.sleep)
+    monkeypatch.setattr("saferetry._outbox.relay.proof.clock", proofs_clock)
+    monkeypatch.setattr("saferetry._outbox.relay.proof._SWEEP_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._outbox.relay.proof._UNANSWERED_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._outbox.relay.reader._TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(Proof, "_lacks_marker", note_look)
+    shop = open_shop(partitions=2)
+    publisher = Publisher(shop)
+    partitions = [(shop.name, 0), (shop.name, 1)]
+    with publisher.relay(), open_transaction(shop.kafka, shop.name, partitions):
+        for key in KEYS:
+            publisher.publish(key, key=key)
+        publisher.wait_until_held(2)
+        wait_for_sweeps()
+        proofs_clock.monotonic = lambda: 40
+        wait_for_sweeps()
+    assert caplog.text.count("which has an open transaction") == 1

@@ -27,11 +27,13 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from saferetry._base import clock
+from saferetry._base.log_limit import Throttle
 from saferetry._driver.types import Document
 from saferetry._outbox.relay.lease import Batch, Lease
 from saferetry._outbox.relay.pending import PendingMessages
@@ -108,6 +110,8 @@ class Proof:
         self._standstills = standstills
         self._held: dict[str, dict[Place, list[Span]]] = {}  # by topic, in the order of each log
         self._sweep_at: dict[str, float] = {}
+        # By topic and cause, because one transaction can stop all of a topic's partitions.
+        self._warnings = defaultdict[tuple[str, str], Throttle](lambda: Throttle(_ROUTINE_PATIENCE))
 
     @property
     def topics(self) -> set[str]:
@@ -268,7 +272,8 @@ class Proof:
         if now - standstill.since >= max(_ROUTINE_PATIENCE, 2 * standstill.warned_after):
             standstill.warned_after = now - standstill.since
             cause = "has no leader that answers" if stable is None else "has an open transaction"
-            _log.warning("the outbox holds messages for %s, which %s", place, cause)
+            if self._warnings[place.topic, cause].admit():
+                _log.warning("the outbox holds messages for %s, which %s", place, cause)
         if stable is None:
             return False
         if seconds >= _LAST_PATIENCE:
