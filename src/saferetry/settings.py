@@ -89,8 +89,9 @@ class Settings(metaclass=_aliases.AcceptsNewNames):
     on. Times are whole milliseconds.
 
     Attributes:
-        retry_ms: how long one command is retried; at most `serverSelectionTimeoutMS`, but after a
-            timeout at least three socket timeouts. 0 leaves only PyMongo's own retry.
+        retry_ms: how long one command is retried; after a timeout at least three socket timeouts.
+            A shorter `serverSelectionTimeoutMS` replaces it for reads, and for writes that have not
+            been sent. 0 leaves only PyMongo's own retries.
         handler_retry_ms: how long a handler's call is retried without progress.
         socket_timeout_ms: `socketTimeoutMS` for a client that sets none; 0 means no timeout. If
             neither gives a value, the first such client of a process logs a warning.

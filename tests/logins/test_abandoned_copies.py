@@ -8,6 +8,7 @@ from tests.support import eventually, running
 from tests.support.failpoints import hold_updates
 
 
+@pytest.mark.server
 @pytest.mark.usefixtures("patient_handshakes")
 def test_four_tries_with_only_read_write_leave_one_copy(secured, database, log):
     options = {"socketTimeoutMS": 100, "saferetry": Settings(retry_ms=1), "event_listeners": [log]}

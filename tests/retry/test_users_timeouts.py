@@ -1,6 +1,6 @@
 """Retries under the timeouts that an application gives the driver."""
 
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 
 import pymongo
 import pytest
@@ -82,6 +82,15 @@ async def test_overload_gets_only_the_drivers_backoff(store, driven_clock):
     with store.fail("update", errorCode=462, errorLabels=labels), pytest.raises(PyMongoError):
         await done(store.orders(timeoutMS=30_000).update_one({"_id": 0}, INCREMENT))
     assert (store.log.sends("update"), driven_clock.waits) == (3, [])
+
+
+async def test_write_that_was_sent_outlasts_overload(store, driven_clock):
+    labels = ["RetryableError", "SystemOverloadedError"]
+    overload = store.fail("update", times=3, errorCode=462, errorLabels=labels)
+    with ExitStack() as stack:
+        store.proxy.arm(command="update", on_hit=lambda: stack.enter_context(overload))
+        await done(store.orders(timeoutMS=30_000).update_one({"_id": 0}, INCREMENT))
+    assert (store.log.sends("update"), store.values()) == (5, [1, 0, 0])
 
 
 async def test_disabled_client_does_not_pause(store, driven_clock):

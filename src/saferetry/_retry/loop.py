@@ -43,7 +43,7 @@ from saferetry._driver.connection import Connection
 from saferetry._driver.operation import CODEC_ERRORS, Operation
 from saferetry._driver.resend import Resend, UnsafeResendError
 from saferetry._driver.session import CommandObserver, mark_dirty
-from saferetry._driver.timeouts import clients_timeout, remaining_timeout
+from saferetry._driver.timeouts import available_time, clients_timeout, remaining_timeout
 from saferetry._driver.topology import STANDALONE_REMEDY
 from saferetry._driver.types import Address, AnySession, Command, Document
 from saferetry._driver.waits import configured_socket_timeout
@@ -200,8 +200,7 @@ class RetryLoop(CommandObserver):
         if attempt.is_probing:
             # Probes that are rejected use up the driver's retries, and hide what has caused them.
             self._note_network_error(attempt.previous_error)
-            if is_retryable:
-                self._inject_max_time(command, is_resend=True)
+            self._inject_max_time(command, is_resend=True)
             return
         if operation.is_client_bulk and "bulkWrite" not in command:
             return  # the driver is reading the cursor of results
@@ -223,10 +222,7 @@ class RetryLoop(CommandObserver):
         if not is_resend:  # each batch of a bulk write has its own deadline
             self._txn_number = txn_number
             self._first_sent = now
-            if is_retryable and self._retry_seconds:
-                # However short `serverSelectionTimeoutMS` is: giving up leaves the outcome unknown.
-                self._retry_seconds = self._client_state.settings.retry_ms / 1000
-            self._deadline = now + self._retry_seconds
+            self._deadline = now + (self._budget_once_sent() if txn_number else self._retry_seconds)
         elif now - self._last_sent >= MAX_TIME_RATIO * self._limit.socket_timeout:
             self._allow_for_timeouts()  # the driver's own retry hides the first one
         self._last_sent = now
@@ -318,6 +314,18 @@ class RetryLoop(CommandObserver):
         yield from check_upserts(resend)
         yield from self._commands[self._txn_number].prepare(resend)
 
+    def _budget_once_sent(self) -> float:
+        """Give a retryable write all its time, because giving up leaves its outcome unknown.
+
+        A short `serverSelectionTimeoutMS` no longer counts. Under the driver's timeout, this loop
+        takes over if the driver stops early, as it does when a resend meets overload.
+        """
+        seconds = self._client_state.settings.retry_ms / 1000
+        if seconds and not self._retry_seconds and (timeout := remaining_timeout()) is not None:
+            return timeout
+        self._retry_seconds = seconds
+        return seconds
+
     def _allow_for_timeouts(self) -> None:
         """Extend the budget of a command that has timed out, since that alone may use it up."""
         extended = self._first_sent + self._whole_budget
@@ -380,6 +388,8 @@ class RetryLoop(CommandObserver):
             self._emit("resent", exc)
             mark_dirty(self._session)  # in case the backoff is interrupted
             wait = backoff.OPERATION.after(self._failures)
+            if remaining_timeout() is not None:  # which also limits the resend itself
+                wait = min(wait, available_time() / 2)
             yield bounded_sleep(min(wait, max(self._remaining, 0)))
             if (yield from self._wait_for_server(exc)):
                 if isinstance(exc, NetworkTimeout) and not self._operation.is_read:
