@@ -160,3 +160,23 @@ async def test_first_upserts_into_a_new_database_are_resent(api, cluster, proxy,
         relay.arm(command="update", mode=fault)
         await done(write(client[name].c))
         assert ([each["n"] for each in cluster.admin[name].c.find()], relay.hits) == ([expected], 1)
+
+
+@pytest.mark.parametrize(
+    ("bystander", "questions"),
+    [({}, 1), ({"shop": "a", "sku": ["y", "z"]}, 2)],
+    ids=["no array", "array that only mixed values select"],
+)
+async def test_questions_about_shared_documents_have_a_limit_and_begin_cheaply(
+    service, sharded, bystander, questions
+):
+    keys = [{"shop": "a", "sku": "x"}, {"shop": "b", "sku": "y"}, {"shop": "c", "sku": "z"}]
+    service.plain_db.c.insert_many({"k": 1, "n": 0, **key} for key in (*keys, bystander))
+    requests = [
+        assign({"$and": [{"k": 1}, key]}, n=n) for key, n in zip(keys, (0, 0, 5), strict=True)
+    ]
+    await done(sharded.bulk_write(requests))
+    asked = [each for each in service.log.commands("update") if each["updates"][0].get("multi")]
+    assert ["maxTimeMS" in each for each in asked] == [True] * questions
+    assert "$or" not in str(asked[0]["updates"])
+    assert service.stored("n") == [0, 0, 0, 5]

@@ -58,8 +58,14 @@ def keys_select_different_documents(
         for field in doubtful
         for overlap in _two_of(field, [key[field] for key in _distinct(keys, members, [field])])
     ]
-    query = {"$and": [{"$or": filters}, {"$or": overlaps}]}
-    return (yield from _matches_nothing(resend, writes[gaps[0]].namespace, query))
+    namespace = writes[gaps[0]].namespace
+    # The server plans each clause of an `$or` by itself, which takes seconds for thousands. So the
+    # first question has none, but it also selects documents that mix the values of several gaps.
+    among = {name: {"$in": [key[name] for key in _distinct(keys, gaps, [name])]} for name in fields}
+    if (yield from _matches_nothing(resend, namespace, {**among, "$nor": [{"$nor": overlaps}]})):
+        return True
+    exact = {"$and": [{"$or": filters}, {"$or": overlaps}]}
+    return (yield from _matches_nothing(resend, namespace, exact))
 
 
 def _distinct(
