@@ -276,9 +276,10 @@ class _WatchingCopier(_Copier):
 
     def deep_copy(self, value: T) -> T:
         """Return a deep copy, or the value itself if it cannot be copied."""
+        start = len(self._deep.originals)
         saved = super().deep_copy(value)
         if saved is not value:
-            self._watch.add(value)
+            self._watch.add(value, self._deep.originals[start:])
         else:
             self._uncopied[id(value)] = value
         return saved

@@ -6,7 +6,7 @@ sentinel that the handler compares by identity.
 An object has changed if it holds other members than before, or if one of its members has changed.
 Members are compared by identity, so the `__eq__` of a user's class has no say. An object whose
 state cannot be read counts as changed. So does one that has filled a cache, which may rest on what
-the attempt has read or written.
+the attempt has read or written, and so does a proxy, which need not show its target's state.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from __future__ import annotations
 import copyreg
 import threading
 from collections import defaultdict
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from itertools import chain
@@ -69,14 +69,23 @@ class ChangeWatch:
         self._states: dict[int, tuple[object, _State | None]] = {}
         self._holders: defaultdict[int, list[int]] = defaultdict(list)
 
-    def add(self, copied: object) -> None:
-        """Watch an object that has just been copied, and all that was copied with it."""
+    def add(self, copied: object, parts: Iterable[object]) -> None:
+        """Watch an object that has just been copied, and all that was copied with it.
+
+        Args:
+            copied: the original.
+            parts: the originals that were copied with it, including those behind a proxy.
+        """
         pending = [copied]
         while pending:
             owner = pending.pop()
             if id(owner) in self._states:
                 continue
             state = _state_of(owner)
+            if type(self._copies.get(id(owner), owner)) is not type(owner):
+                # The copy of a proxy is that of its target, which may hold constants.
+                pending.extend(parts)
+                state, parts = None, ()
             for member in self._unshared_members(owner, state):
                 # A class's own rules may have copied it in some way of their own, or dropped it.
                 if id(member) in self._copies or type(member) in CONTAINERS:

@@ -6,7 +6,8 @@ again for each payload that refers to it. An object whose class has no rules for
 therefore copied here, member by member. Any other is left to `copy.deepcopy`, with the same memo.
 
 A dict with attributes is copied member by member even if it has rules for pickling, because those
-of `DefaultFactoryMunch` lose its factory. Its rules serve only if a member cannot be copied.
+of `DefaultFactoryMunch` lose its factory. Its rules serve only if a member cannot be copied. So do
+the rules of an attrs class with cached properties, which leave those out.
 """
 
 from __future__ import annotations
@@ -61,6 +62,12 @@ class DeepCopier:
         self._memo = memo
         self._uncopyable: dict[int, object] = {}
 
+    @property
+    def originals(self) -> list[object]:
+        """The objects that have been copied, in order, as `copy.deepcopy` lists them in a memo."""
+        originals: list[object] = self._memo.get(id(self._memo), [])
+        return originals
+
     def copy(self, value: Any) -> Any:
         """Return a deep copy.
 
@@ -75,10 +82,10 @@ class DeepCopier:
         if self._uncopyable:
             self._refuse_uncopyable([value])
         try:
-            if _has_own_rules(kind):
+            if _has_own_rules(kind) or _forwards_copying(value):
                 return copy.deepcopy(value, self._memo)
-            if is_attribute_dict(kind):
-                return self._copy_attribute_dict(value)
+            if _has_fallback_rules(kind):
+                return self._copy_with_fallback(value)
             return self._copy_tuple(value) if issubclass(kind, tuple) else self._copy_object(value)
         except Exception:
             self._uncopyable[id(value)] = value
@@ -88,7 +95,7 @@ class DeepCopier:
         if any(id(each) in self._uncopyable for each in values):
             raise copy.Error("this object has failed to be copied before")
 
-    def _copy_attribute_dict(self, value: Any) -> object:
+    def _copy_with_fallback(self, value: Any) -> object:
         size = len(self._memo)
         try:
             return self._copy_tuple(value) if isinstance(value, tuple) else self._copy_object(value)
@@ -134,6 +141,9 @@ class DeepCopier:
         attributes, slots = dict_of(value), slots_of(value)
         if self._uncopyable:  # at once, because a large member may come before the one that fails
             self._refuse_uncopyable(chain(dict.values(attributes), slots.values()))
+        if hasattr(kind, "__del__"):
+            # Fail while the clone is empty: half a copy would release what the original owns.
+            self.copy([*items_of(attributes), *slots.values()])
         if attributes is value:  # a dict that serves as its own `__dict__`
             object.__setattr__(clone, "__dict__", clone)
         elif hides_dict(kind):
@@ -151,6 +161,24 @@ class DeepCopier:
         # Like `copy.deepcopy`, keep the original alive, so that no other object gets its `id`.
         self._memo.setdefault(id(self._memo), []).append(value)
         return clone
+
+
+def _forwards_copying(value: Any) -> bool:
+    """Return whether a value is a proxy for which `copy.deepcopy` would copy the target."""
+    try:
+        return value.__class__ is not type(value) and (
+            hasattr(value.__class__, "__deepcopy__") or value.__reduce_ex__.__self__ is not value
+        )
+    except Exception:  # noqa: BLE001 - the proxy has no target at present
+        return False
+
+
+@lru_cache(maxsize=1024)
+def _has_fallback_rules(kind: type) -> bool:
+    """Return whether a class's rules may do without a member that cannot be copied."""
+    # attrs implements the cached properties of a class with slots in `__getattr__`.
+    may_cache = hasattr(kind, "__attrs_attrs__") and hasattr(kind, "__getattr__")
+    return may_cache or is_attribute_dict(kind)
 
 
 @lru_cache(maxsize=1024)
