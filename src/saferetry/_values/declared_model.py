@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections import deque
 from collections.abc import Mapping
 from functools import cached_property
 from typing import Any, get_args
@@ -44,6 +45,8 @@ class DeclaredModel:
         data = protobuf.as_data(value) if is_protobuf else value
         if not fits(value, self._declared):
             return self._reader.validate(data)
+        if _has_model(value):  # the decoder has run its validators, which must not run again
+            return value
         if not self._can_validate:
             return value
         # Data that fits a union's `TypedDict` may still be its model, or break a constraint.
@@ -107,6 +110,15 @@ def _is_part_of(validated: Any, given: Any) -> bool:
     # An enum can equal its value. JSON does not tell a whole number from a float.
     kinds = (float, int) if type(validated) is float else type(validated)
     return validated is given or (isinstance(given, kinds) and (validated == given) is True)
+
+
+def _has_model(value: object) -> bool:
+    if isinstance(value, Mapping):
+        # An attribute dict may have a key named "items" or "values".
+        return any(_has_model(key) or _has_model(value[key]) for key in value)
+    if isinstance(value, list | tuple | set | frozenset | deque):
+        return any(map(_has_model, value))
+    return is_model(value)
 
 
 def _has_dict(value: object) -> bool:
