@@ -72,12 +72,17 @@ class BatchInvocation(Invocation):
         self._client = client
         self._has_failed = False
         self._positions = [getattr(batch.messages[index], "position", None) for index in indexes]
+        self._positions_of_all_parts = self._positions
         self._results: dict[str, Any] = {}  # by attempt, because any of them may have committed
 
     @property
     def message_count(self) -> int:
         """How many messages the call has."""
         return len(self._positions)
+
+    def callers_positions(self) -> list[str]:
+        """Return the positions of the whole batch, because an error in one part ends all."""
+        return list(filter(None, self._positions_of_all_parts))
 
     def run(self, store: RecordStore) -> Steps[Any]:
         """Run all parts, and return the function's result unless `on_failure` was needed."""
@@ -176,4 +181,5 @@ class BatchInvocation(Invocation):
             client=self._client,
         )
         part.retry_on = self.retry_on
+        part._positions_of_all_parts = self._positions_of_all_parts
         return part

@@ -42,6 +42,7 @@ from saferetry._idempotency.model import (
 )
 from saferetry._idempotency.nested import emit_outside_transaction, run_nested
 from saferetry._idempotency.store import RecordStore
+from saferetry._idempotency.unfinished import describe_unfinished
 from saferetry._idempotency.verdict import Verdict, decide
 from saferetry._retry.client_state import state_of
 from saferetry._retry.deadlines.call_deadline import deadline_for
@@ -111,7 +112,7 @@ class Executor:
         except BaseException as exc:
             self._invocation.restore_arguments()
             if isinstance(exc, Exception):
-                self._emit("failed", exc)
+                self._report_failure(exc)
             raise
         finally:
             self._budget.contention.release(self._budget)
@@ -295,7 +296,16 @@ class Executor:
         )
         return exc
 
-    def _emit(self, kind: events.Kind, exc: BaseException | None = None) -> None:
+    def _report_failure(self, exc: Exception) -> None:
+        """Emit the event for the caller's error, and name the messages if they are not to blame."""
+        advice = ""
+        if classify(exc).is_infrastructure:
+            advice = describe_unfinished(self._invocation.callers_positions())
+        if advice:
+            exc.add_note(f"saferetry: {advice}.")
+        self._emit("failed", exc, f"; {advice}" if advice else "")
+
+    def _emit(self, kind: events.Kind, exc: BaseException | None = None, remark: str = "") -> None:
         if events.is_observed(kind):
             events.emit(
                 kind,
@@ -303,5 +313,5 @@ class Executor:
                 handler=self._identity.handler,
                 seconds=clock.monotonic() - self._started,
                 exc=exc,
-                detail=self._retry_log.describe(self._attempts),
+                detail=self._retry_log.describe(self._attempts) + remark,
             )

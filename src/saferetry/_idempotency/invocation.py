@@ -17,7 +17,7 @@ from saferetry._idempotency.handler import Handler
 from saferetry._idempotency.model import Failure
 from saferetry._idempotency.store import load_result
 from saferetry._identity.call import CallIdentity
-from saferetry._identity.polled_batch import count_messages
+from saferetry._identity.polled_batch import count_messages, positions_in
 from saferetry.errors import SafeRetryError
 
 
@@ -55,6 +55,10 @@ class Invocation:
     def message_count(self) -> int:
         """How many Kafka messages the call has."""
         return sum(map(count_messages, self._bound.arguments.values()))
+
+    def callers_positions(self) -> list[str]:
+        """Return the positions of the Kafka messages that the caller has passed."""
+        return [each for value in self._bound.arguments.values() for each in positions_in(value)]
 
     def call(self) -> Any:
         """Call the function with the arguments as they were before the first attempt."""

@@ -125,6 +125,14 @@ def count_messages(value: object) -> int:
     return 0
 
 
+def positions_in(value: object) -> list[str]:
+    """Return the positions of the Kafka messages that a value is or holds."""
+    if not count_messages(value):
+        return []
+    items = [value] if message_of(value) else _items_of(value)
+    return [message.position for item in items if (message := message_of(item))]
+
+
 def is_wrapped_batch(value: object) -> bool:
     """Return whether a value is FastStream's message for a whole batch."""
     return type(attribute_of(value, "raw_message")) in (list, tuple)
