@@ -114,7 +114,7 @@ class Campaign:
 
     def _deploy(self, stack: ExitStack) -> Deployment:
         if self._is_sharded:
-            return ShardedDeployment(stack, self._folder, self.fault_counts)
+            return ShardedDeployment(stack, self._folder, self.fault_counts, self._seed)
         return ReplicaSetDeployment(
             stack, self._folder, self.fault_counts, self._nodes, self._check_durability
         )

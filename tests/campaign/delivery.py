@@ -28,15 +28,17 @@ class InterruptedHandlerError(BaseException):
 class Delivery:
     """A case in flight in this worker, with a count of its commands and a way to interrupt it."""
 
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: Plan, rng: random.Random) -> None:
         self.plan = plan
+        self.rng = rng
         self.command_count = 0
         self.has_seen_queue = False
+        self._interruption_delay = rng.expovariate(300)
         self._interrupt: Callable[[], object] = lambda: None
 
     def interrupt_soon(self) -> None:
         """Sleep for a few milliseconds, then interrupt the handler."""
-        time.sleep(random.expovariate(300))
+        time.sleep(self._interruption_delay)
         self._interrupt()
 
     def run_in_thread(self, handler: Callable[[], Any]) -> Any:

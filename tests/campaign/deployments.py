@@ -159,11 +159,14 @@ class ReplicaSetDeployment(Deployment):
 class ShardedDeployment(Deployment):
     """A sharded cluster whose chunks move while its mongos and shard primaries are killed in turn.
 
-    See `ReplicaSetDeployment` for the arguments.
+    `seed` determines which chunks move. See `ReplicaSetDeployment` for the other arguments.
     """
 
-    def __init__(self, stack: ExitStack, folder: Path, fault_counts: Counter[str]) -> None:
+    def __init__(
+        self, stack: ExitStack, folder: Path, fault_counts: Counter[str], seed: int
+    ) -> None:
         self._fault_counts = fault_counts
+        self._rng = random.Random(f"{seed}/chunks")
         self._cluster = stack.enter_context(ShardedCluster())
         routers = self._cluster.routers
         shards = self._cluster.shards
@@ -202,11 +205,11 @@ class ShardedDeployment(Deployment):
 
     def _move_chunk(self) -> None:
         """Move a random chunk to the other shard. Outages and open transactions can prevent it."""
-        namespace = f"{Variant.SAFERETRY}.{random.choice(list(_SHARD_KEYS))}"
+        namespace = f"{Variant.SAFERETRY}.{self._rng.choice(list(_SHARD_KEYS))}"
         config = self.client.config
         with suppress(PyMongoError), pymongo.timeout(_MIGRATION_TIMEOUT):
             uuid = config.collections.find_one(namespace)["uuid"]
-            chunk = random.choice(config.chunks.find({"uuid": uuid}).to_list())
+            chunk = self._rng.choice(config.chunks.find({"uuid": uuid}).to_list())
             (target,) = self._cluster.shards.keys() - {chunk["shard"]}
             bounds = [chunk["min"], chunk["max"]]
             self.client.admin.command("moveChunk", namespace, bounds=bounds, to=target)

@@ -120,6 +120,7 @@ class Shop:
     handler: Callable[[str], Callable[..., Any]]  # looks up a handler by name
     book: Callable[..., Any]  # a nested handler whose idempotency key is the order line
     sleep: Callable[[float], Any]
+    rng: Callable[[], random.Random]  # returns the seeded generator of the current delivery
     under_faults: bool  # false in the reference run, which omits deliberate timeouts and errors
 
     def __getattr__(self, name: str) -> Any:
@@ -247,7 +248,7 @@ class Shop:
     @register(modes=[DECORATED])
     async def asks_a_service_that_may_be_closed(self, case: int, lines: list[str]) -> None:
         await resolve(self.orders.insert_one({"case": case}))
-        if self.under_faults and random.random() < 0.5:
+        if self.under_faults and self.rng().random() < 0.5:
             raise ServiceUnavailableError
         await resolve(self.lines.insert_one({"case": case}))
 

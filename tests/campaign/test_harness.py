@@ -1,7 +1,9 @@
 """The campaign and the mutation tests report what really happened."""
 
+import re
 import shlex
 from argparse import Namespace
+from pathlib import Path
 
 import pytest
 
@@ -16,6 +18,12 @@ def test_the_reproduction_hint_includes_focus_and_topology():
     flags = shlex.split(reproduction_flags(options))
     assert flags[-2:] == ["--focus", "client lost"]
     assert "sharded" in flags
+
+
+def test_no_campaign_draws_from_a_generator_without_a_seed():
+    unseeded = re.compile(r"\brandom\.([a-z_]+\(|Random\(\))|^from random ", re.MULTILINE)
+    files = Path(__file__).parent.rglob("*.py")
+    assert [file for file in files if unseeded.search(file.read_text(encoding="utf-8"))] == []
 
 
 def test_a_mutant_that_does_not_compile_is_an_error(tmp_path):

@@ -12,6 +12,7 @@ import faulthandler
 import json
 import logging
 import os
+import random
 import signal
 import sys
 import sysconfig
@@ -47,12 +48,12 @@ from tests.campaign.handlers import (
 )
 from tests.campaign.jobs import Event, Job, Variant, WorkerLog
 from tests.campaign.plans import AUTHENTICATION_FAILED, TRANSIENT_CODES, WORKERS, Plan, draw_plan
+from tests.support.process import exit_with_parent
 
 _CONCURRENCY = 8  # cases in flight
 _MAX_ATTEMPTS = 5  # for a case that keeps raising transient errors
 _YEAR = 365 * 86_400  # seconds
 _CLOCK_SKEWS = (0, _YEAR, -3 * _YEAR)  # each restart moves a worker on to the next one
-_PR_SET_PDEATHSIG = 1
 
 
 class Worker:
@@ -128,7 +129,9 @@ class Worker:
 
     async def _deliver(self, plan: Plan) -> None:
         """Call a case's handler, redeliver it after transient errors, and log the outcome."""
-        delivery = Delivery(plan)
+        job = self._job
+        rng = random.Random(f"{job.seed}/{plan.number}/{job.worker}/{job.restarts}")
+        delivery = Delivery(plan, rng)
         current_delivery.set(delivery)
         handler = self._find_handler(plan.handler.name)
         run = delivery.run_in_task if self._is_async else delivery.run_in_thread
@@ -190,6 +193,7 @@ class Worker:
             handler=self._find_handler,
             book=self._create_nested_handler(),
             sleep=asyncio.sleep if self._is_async else time.sleep,
+            rng=lambda: current_delivery.get().rng,
             under_faults=self._under_faults,
         )
 
@@ -272,11 +276,9 @@ def main() -> None:
     logging.disable()
     threading.excepthook = lambda _: None
     faulthandler.register(signal.SIGUSR1, chain=True)  # the signal then ends the process
-    libc = ctypes.CDLL(None)
-    # Exit when the campaign's process does.
-    libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    exit_with_parent()
     # PyMongo takes request ids from rand(). Unseeded, they would be the same in every process.
-    libc.srand(os.getpid())
+    ctypes.CDLL(None).srand(os.getpid())
     # Rediscover the server quickly after a network error, as PyMongo's own tests do.
     common.MIN_HEARTBEAT_INTERVAL = 0.02
     skew = _CLOCK_SKEWS[job.restarts % len(_CLOCK_SKEWS)]

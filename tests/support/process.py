@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
+import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 
 from saferetry._demo import process as demo
+
+_PR_SET_PDEATHSIG = 1
 
 
 class Process(demo.Process):
@@ -27,6 +31,12 @@ class Process(demo.Process):
         if self._popen is not None:
             self._popen.terminate()
             self._popen.wait(timeout)
+
+
+def exit_with_parent() -> None:
+    """Have the kernel kill this process when its parent exits. Only Linux can do that."""
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 @contextmanager

@@ -86,7 +86,7 @@ class RollbackCampaign:
         with ExitStack() as stack:
             stack.callback(sys.setswitchinterval, sys.getswitchinterval())
             sys.setswitchinterval(_SWITCH_INTERVAL)
-            self.deployment = Deployment(stack, self._topology, self.fault_counts)
+            self.deployment = Deployment(stack, self._topology, self.fault_counts, self._seed)
             self.server_version = self.deployment.client.server_info()["version"]
             self.kafka = stack.enter_context(Broker())
             rival = MongoClient(self.deployment.uri(), w=1, retryWrites=False, timeoutMS=10_000)

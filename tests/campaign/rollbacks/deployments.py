@@ -41,6 +41,7 @@ class Deployment:
         stack: Stops the servers.
         topology: One of `TOPOLOGIES`.
         fault_counts: Incremented for each fault that was observed.
+        seed: Determines which chunks move, and the faults of the relay.
 
     Attributes:
         relay: Leads to the servers that clients connect to.
@@ -48,7 +49,10 @@ class Deployment:
         may_migrate_during_lag: False for servers that can then tear a transaction, with any client.
     """
 
-    def __init__(self, stack: ExitStack, topology: str, fault_counts: Counter[str]) -> None:
+    def __init__(
+        self, stack: ExitStack, topology: str, fault_counts: Counter[str], seed: int
+    ) -> None:
+        self._rng = random.Random(f"{seed}/chunks")
         self.is_sharded = topology == "sharded"
         self._fault_counts = fault_counts
         if self.is_sharded:
@@ -65,7 +69,7 @@ class Deployment:
         stack.enter_context(self.client)
         self.may_migrate_during_lag = self.client.server_info()["versionArray"][:2] <= [8, 0]
         self._relay_ports = {server.port: reserve_port() for server in servers}
-        self.relay = stack.enter_context(running_relay(self._relay_ports))
+        self.relay = stack.enter_context(running_relay(self._relay_ports, seed))
         if self.is_sharded:
             self._distribute_collections()
         for name in COLLECTIONS:
@@ -92,12 +96,12 @@ class Deployment:
 
     def move_chunk(self) -> None:
         """Move a random chunk off the shard that has more. Lag and rollbacks can prevent it."""
-        namespace = random.choice(_SHARDED)
+        namespace = self._rng.choice(_SHARDED)
         config = self.client.config
         with suppress(PyMongoError), pymongo.timeout(_MIGRATION_TIMEOUT):
             uuid = config.collections.find_one(namespace)["uuid"]
             chunks = config.chunks.find({"uuid": uuid}).to_list()
-            random.shuffle(chunks)
+            self._rng.shuffle(chunks)
             ((source, _),) = Counter(chunk["shard"] for chunk in chunks).most_common(1)
             chunk = next(chunk for chunk in chunks if chunk["shard"] == source)
             bounds = [chunk["min"], chunk["max"]]

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import multiprocessing
 import os
 import random
-import signal
 import time
 from asyncio import StreamReader, StreamWriter
 from collections.abc import Iterator, Mapping
@@ -17,12 +15,12 @@ from multiprocessing.managers import BaseManager
 
 from tests.campaign.awaiting import LoopThread
 from tests.campaign.network import read_message
+from tests.support.process import exit_with_parent
 
 _LOST_REPLY_SHARE = 0.02
 _LOST_SLOW_REPLY_SHARE = 0.7  # as when a load balancer drops a connection that seems idle
 _SLOW = 1.5  # seconds
 _MAX_RETRANSMISSION_DELAY = 1.5  # seconds after the end of a black hole
-_PR_SET_PDEATHSIG = 1
 _WRITE_MARKER = b"txnNumber\0"  # in retryable writes and in all commands of a transaction
 
 
@@ -31,11 +29,11 @@ class _Link:
 
     write_sent: float | None = None
 
-    def loses_reply(self) -> bool:
+    def loses_reply(self, rng: random.Random) -> bool:
         if self.write_sent is None:
             return False
         is_slow = time.monotonic() - self.write_sent > _SLOW
-        return random.random() < (_LOST_SLOW_REPLY_SHARE if is_slow else _LOST_REPLY_SHARE)
+        return rng.random() < (_LOST_SLOW_REPLY_SHARE if is_slow else _LOST_REPLY_SHARE)
 
 
 class Relay:
@@ -46,9 +44,11 @@ class Relay:
 
     Args:
         ports: For each server's port on 127.0.0.1, the port that is to lead there.
+        seed: Determines the sequence of losses and delays.
     """
 
-    def __init__(self, ports: Mapping[int, int]) -> None:
+    def __init__(self, ports: Mapping[int, int], seed: int) -> None:
+        self._rng = random.Random(f"{seed}/relay")
         self._ports = ports
         self._late_copies: list[bytes] = []
         self._lost_replies = 0
@@ -97,7 +97,8 @@ class Relay:
             link.write_sent = None
             if _WRITE_MARKER in message:
                 if (remaining := self._hole_ends - time.monotonic()) > 0:
-                    await asyncio.sleep(remaining + random.uniform(0, _MAX_RETRANSMISSION_DELAY))
+                    delay = self._rng.uniform(0, _MAX_RETRANSMISSION_DELAY)
+                    await asyncio.sleep(remaining + delay)
                     if requests.at_eof():
                         self._late_copies.append(message)
                 else:
@@ -111,7 +112,7 @@ class Relay:
     ) -> None:
         with contextlib.closing(client):
             while message := await read_message(replies):
-                if link.loses_reply():
+                if link.loses_reply(self._rng):
                     self._lost_replies += 1
                     return
                 client.write(self._with_own_addresses(message))
@@ -132,15 +133,15 @@ _RelayManager.register("Relay", Relay)
 
 
 @contextlib.contextmanager
-def running_relay(ports: Mapping[int, int]) -> Iterator[Relay]:
+def running_relay(ports: Mapping[int, int], seed: int) -> Iterator[Relay]:
     """Run a relay in its own process, where it does not wait for the cases' threads."""
     manager = _RelayManager(ctx=multiprocessing.get_context("spawn"))
     manager.start(_detach)
     with manager:
-        yield manager.Relay(ports)
+        yield manager.Relay(ports, seed)
 
 
 def _detach() -> None:
     """Like the servers, ignore Ctrl-C, but exit when the campaign's process does."""
     os.setsid()
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    exit_with_parent()
