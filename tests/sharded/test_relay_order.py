@@ -32,8 +32,10 @@ def test_a_message_is_not_read_ahead_of_one_whose_commit_is_late(
             app.publish("changes", value)
 
         change("first")
+        outbox_shard = cluster.shard_admins["a"]
         with (
-            failpoint(cluster.shard_admins["a"], "failCommand", DELAYED_COMMIT, times=1),
+            # The transaction's coordinator sends the commit, and has no appName.
+            failpoint(outbox_shard, "failCommand", DELAYED_COMMIT, times=1, any_client=True),
             ThreadPoolExecutor(1) as pool,
             client.start_session() as session,
         ):

@@ -1,6 +1,7 @@
 """Control over time: a clock that a test drives, and shorter waits between attempts."""
 
 import asyncio
+import random
 
 import pytest
 
@@ -39,7 +40,9 @@ class DrivenClock:
 
 @pytest.fixture
 def driven_clock(monkeypatch):
-    """Put saferetry's `clock` on a `DrivenClock`, in every thread."""
+    """Put saferetry's `clock` on a `DrivenClock`, in every thread, and seed the jitter."""
+    # Seeding the global generator would not do: PyMongo's background threads draw from it too.
+    monkeypatch.setattr(random, "uniform", random.Random(0).uniform)
     driven = DrivenClock()
     for name in ("monotonic", "sleep", "sleep_async"):
         monkeypatch.setattr(clock, name, getattr(driven, name))

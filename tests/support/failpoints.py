@@ -17,7 +17,12 @@ Disable = Callable[[], None]
 
 @contextmanager
 def failpoint(
-    client: Client, name: str, data: Mapping[str, object], *, times: int | None = None
+    client: Client,
+    name: str,
+    data: Mapping[str, object],
+    *,
+    times: int | None = None,
+    any_client: bool = False,
 ) -> Iterator[Disable]:
     """Enable a failpoint for the duration of the block.
 
@@ -26,10 +31,20 @@ def failpoint(
         name: The name of the failpoint.
         data: The failpoint's arguments.
         times: How often it fires, or None for as long as it is enabled.
+        any_client: Allow `times` for a command that the server itself sends on the test's behalf.
 
     Yields:
         A function that disables the failpoint early. It may be called from any thread.
+
+    Raises:
+        ValueError: `times` is given, but the failpoint is not aimed at the test's own commands.
     """
+    is_aimed = any(map(data.get, ("appName", "namespace", "nss")))
+    if times and not (is_aimed or any_client):
+        raise ValueError(
+            f"the server's own commands could use up {name}: "
+            "name the test's client with appName, or its collection with namespace"
+        )
 
     def disable() -> None:
         client.admin.command("configureFailPoint", name, mode="off")

@@ -92,7 +92,13 @@ class RollbackSet:
             with ThreadPoolExecutor() as pool:
                 list(pool.map(stack.enter_context, [*self._servers, *self.proxies.values()]))
             for member in self.members:
-                client = MongoClient("127.0.0.1", member.port, directConnection=True, **self._login)
+                client = MongoClient(
+                    "127.0.0.1",
+                    member.port,
+                    directConnection=True,
+                    appName=self.name,
+                    **self._login,
+                )
                 self._clients[member] = stack.enter_context(client)
             self._initiate()
             self._wait_for_all_members()

@@ -4,7 +4,7 @@ import pytest
 from pymongo import MongoClient
 from pymongo.errors import ExecutionTimeout, OperationFailure
 
-from tests.support import app_name, fail_command, hold_updates
+from tests.support import app_name, fail_command, failpoint, hold_updates
 
 
 def test_fail_command_affects_one_app_name_within_its_context(mongod, admin, database_name):
@@ -18,6 +18,12 @@ def test_fail_command_affects_one_app_name_within_its_context(mongod, admin, dat
             client[database_name].c.insert_one({})
         client[database_name].c.insert_one({})
     assert admin[database_name].c.count_documents({}) == 2
+
+
+def test_limited_failpoint_that_any_client_could_use_up_is_refused(admin):
+    data = {"failCommands": ["update"], "errorCode": 2}
+    with pytest.raises(ValueError, match="appName"), failpoint(admin, "failCommand", data, times=1):
+        pass
 
 
 def test_interruptible_hold_ends_when_max_time_ms_expires(admin, database_name):

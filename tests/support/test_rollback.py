@@ -34,5 +34,5 @@ def test_rollback_waits_for_a_primary_that_is_too_busy_to_step_down():
         servers.lag()
         orders = servers.admin.shop.get_collection("orders", write_concern=WriteConcern(1))
         orders.insert_one({})
-        with failpoint(servers.admin, "failCommand", refusal, times=2):
+        with failpoint(servers.admin, "failCommand", {**refusal, "appName": servers.name}, times=2):
             assert servers.roll_back()
