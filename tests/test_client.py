@@ -132,6 +132,16 @@ async def test_driver_resumes_a_change_stream_after_a_lost_reply(
     await done(stream.close())
 
 
+async def test_successful_operations_take_no_further_round_trip(store: Store) -> None:
+    orders = store.orders()
+    await done(orders.insert_one({}))
+    await done(orders.update_one({"_id": 1}, {"$inc": {"n": 1}}))
+    await done(orders.update_many({}, {"$inc": {"n": 1}}))
+    await done(orders.bulk_write([pymongo.DeleteOne({"_id": 1}), pymongo.DeleteOne({"_id": 2})]))
+    await done(orders.find_one())
+    assert store.log.names() == ["insert", "update", "update", "delete", "find"]
+
+
 async def test_disabled_setting_restores_pymongo_behaviour(store: Store) -> None:
     client = store.api.client(store.proxy.uri(), store.log, saferetry=Settings(disabled=True))
     orders = client.shop[store.name]

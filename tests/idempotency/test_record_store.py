@@ -89,6 +89,16 @@ async def test_record_is_found_despite_the_clients_type_registry(service):
     assert service.runs == 1
 
 
+async def test_record_is_read_as_the_majority_has_it_whatever_the_client_prefers(service):
+    service.connect(readConcernLevel="local")
+    handle = counting_handler(service)
+    await done(handle("k"))
+    service.log.clear()
+    await done(handle("k"))
+    (lookup,) = service.log.commands("find")
+    assert (lookup["find"], lookup["readConcern"]["level"]) == ("saferetry_records", "majority")
+
+
 async def test_record_expires_by_the_servers_clock(service):
     now = datetime.fromtimestamp(service.plain_db.command("ping")["operationTime"].time, UTC)
     await done(counting_handler(service)("k"))
