@@ -8,7 +8,7 @@
 #     make lint          style, types and layers
 #     make format        formats the code, and fixes what ruff can
 #     make test          lint, types, layers, packages and most tests, on MongoDB 8.0; another series: MONGODB=7.0
-#     make test-slow     the slow tests that it leaves out
+#     make test-slow     the tests that it leaves out: test-slow-list, and test-real-time with fewer workers
 #     make docs          the documentation, as a site in .out/site; fails on a broken link
 #     make demo          real faults on a real mongod: what PyMongo does, what saferetry does
 #
@@ -16,9 +16,13 @@
 #     make test-kafka    the Kafka tests on Apache Kafka; needs Java 17 and Maven. Another client: CONFLUENT_KAFKA=2.13.0
 #                        on another broker, also for the chaos runs: KAFKA_VERSION=3.9 or 4.2
 #     make test-python   test-fast and a few tests with servers, on Python 3.15 and free-threaded 3.14 from conda-forge
-#     make test-upgrade  releases 0.1 to 0.6 beside this one, on Apache Kafka; needs the git history
-#     make compare       its last step: ordinary programs on the last release and on this tree: RELEASE=0.5 SECTIONS=calls
+#     make test-client   the client's tests on another driver: PYMONGO=4.17.0; beyond our upper bound: PYMONGO=next
+#                        on an unreleased one: PYMONGO=next NEXT_PYMONGO=its-checkout-or-git-URL
+#     make test-upgrade  earlier releases beside this one, on Apache Kafka; needs the git history. It runs the next two
+#     make test-rolling  rolling deploys and downgrades, with each release or with one from 0.4 on: RELEASE=0.7
+#     make compare       ordinary programs on the last release and on this tree: RELEASE=0.5 SECTIONS=calls
 #     make matrix        the tests, with all twins and slices, on MongoDB 6.0, 7.0, 8.0 and 8.3: VERSIONS="7.0 8.3"
+#     make release-check all that a release must pass besides .ci/run, in timed steps: STEPS=--list, STEPS="slices tables"
 #
 #   Random faults and long runs:
 #     make test-slices   short runs of the campaigns, the chaos runs and the driver's suite; needs Java 17 and Maven
@@ -28,7 +32,7 @@
 #     make rollbacks     random cases across lag and rollbacks: ROLLBACKS=100 SEED=7 MONGODB=8.3 TOPOLOGY=sharded or arbiter
 #                        on an earlier release, from the git history: COMMIT=252ef23
 #     make model         resent bulk writes against a model: CASES=300000 SEED=7
-#     make tables        each kind of write on a stuck and a slow server, with deadlines and handlers; needs an idle machine
+#     make tables        writes on a stuck and a slow server, and each driver setting under each fault; needs an idle machine
 #     make chaos         consumers under faults on three Kafka brokers: MESSAGES=20000 MODES=batch PROTOCOLS=consumer
 #     make chaos-outbox  topic to MongoDB to topic under faults: MESSAGES=20000 MODES=batch TOPOLOGY=sharded BROKERS=3 ROUNDS=20
 #     make chaos-leaderless relays commit while crashed brokers leave their partitions without a leader: COMMITS=100
@@ -56,9 +60,13 @@ PYTHON ?= python3
 VENV ?= .venv
 # More than there are cores, because most tests wait for a timeout or a rebalance.
 WORKERS ?= 6
-# The tests that `make pytest` selects, and that `make test` and `make test-slow` share. .ci/run also runs the others.
+# For tests whose short timeouts starve them if they have to share a core.
+FEW_WORKERS ?= 2
+# The tests that `make pytest` selects, and that `make test` and `make test-slow` share.
 MARKS ?= not slice and (both_runners or not async_twin)
 AND_MARKS = $(if $(MARKS), and ($(MARKS)))
+KAFKA_MARKS ?= kafka
+NEXT_PYMONGO ?= pymongo
 SEED ?= 1
 TOPOLOGY ?= replica-set
 NODES ?= 1
@@ -77,6 +85,10 @@ PINNED_GROUPS := agents build chart coverage dev docs ecosystem greenlets exampl
 PARALLEL = --numprocesses $(WORKERS) --dist loadgroup
 # A failed test is never rerun: it may have found a lost write.
 PYTEST = $(BIN)/pytest $(PARALLEL)
+# The make 3.81 of macOS cannot keep the output of two jobs apart, so it runs them in turn.
+SIDE_BY_SIDE := $(if $(filter output-sync,$(.FEATURES)),--jobs 2 --output-sync=recurse)
+CLIENT_TESTS := tests/test_client.py tests/driver tests/retry/test_lost_replies.py \
+	tests/retry/test_explicit_sessions.py tests/transaction/test_replay.py
 
 # Without cached bytecode, each of the tests' child processes would compile the library again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -85,7 +97,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Some tests run scripts from the same directory.
 HAS_ROOM_IN_MEMORY = $(shell grep -qs ' /dev/shm .*noexec' /proc/mounts || \
 	df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 > 8 * 1024 * 1024')
-pytest check-tests compose test-kafka test-slices test-upgrade compare: export TMPDIR ?= $(if $(HAS_ROOM_IN_MEMORY),/dev/shm,/tmp)
+pytest check-tests compose test-kafka test-slices test-rolling compare tables: export TMPDIR ?= $(if $(HAS_ROOM_IN_MEMORY),/dev/shm,/tmp)
 
 export KAFKA_VERSION
 ifdef MONGODB
@@ -93,7 +105,7 @@ export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help mongod kafka agents demo check check-tests test test-slow test-fast test-python test-slices test-kafka test-upgrade compare chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
+.PHONY: help mongod kafka agents demo check check-tests test test-static test-main test-slow test-slow-list test-real-time test-client test-rolling release-check test-fast test-python test-slices test-kafka test-upgrade compare chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
 .DELETE_ON_ERROR:
 
 help:
@@ -128,27 +140,46 @@ mongod: $(VENV)/.dev
 	@$(BIN)/python -m saferetry._demo.binaries
 
 check: mongod
-	$(MAKE) --no-print-directory --jobs 2 --output-sync=recurse check-tests lint
+	$(MAKE) --no-print-directory $(SIDE_BY_SIDE) check-tests lint
 
 # docs/contributing/how-it-is-tested.md says how the list was chosen.
-check-tests:
-	$(BIN)/pytest --quiet --exitfirst @tests/check.txt
+# A test that hangs is interrupted. If that does not end it, the second timeout ends the run.
+check-tests: $(VENV)/.dev
+	@mkdir -p .out && grep '^tests/' tests/check.txt > .out/check.txt
+	$(BIN)/pytest --quiet --exitfirst --timeout 20 -o faulthandler_timeout=28 -o faulthandler_exit_on_timeout=true \
+		@.out/check.txt $(PYTEST_ARGS)
 
 # pytest comes last, so that its closing line is the last thing seen.
-test: mongod
-	$(MAKE) --no-print-directory --jobs 2 --output-sync=recurse lint packages
-	$(MAKE) --no-print-directory pytest MARKS="not slow$(AND_MARKS)"
+test: test-static test-main
 
-test-slow:
-	$(MAKE) --no-print-directory pytest MARKS="slow$(AND_MARKS)"
+test-static: mongod
+	$(MAKE) --no-print-directory $(SIDE_BY_SIDE) lint packages
+
+test-main: mongod
+	$(MAKE) --no-print-directory pytest MARKS="not slow and not real_time$(AND_MARKS)"
+
+test-slow: test-slow-list test-real-time
+
+test-slow-list:
+	$(MAKE) --no-print-directory pytest MARKS="slow and not real_time$(AND_MARKS)"
+
+test-real-time:
+	$(MAKE) --no-print-directory pytest MARKS=real_time WORKERS=$(FEW_WORKERS)
+
+test-client:
+	$(MAKE) --no-print-directory pytest MARKS= WORKERS=$(FEW_WORKERS) PYTEST_ARGS="$(CLIENT_TESTS) $(PYTEST_ARGS)"
+
+release-check:
+	.ci/release-check $(STEPS)
 
 test-fast: $(VENV)/.dev
 	$(BIN)/pytest -m "not server" $(PYTEST_ARGS)
 
 # Both side by side. Each keeps its environment: make campaign VENV=.out/venv-3.14t
 test-python: mongod .out/python-3.15/bin/python .out/python-3.14t/bin/python
-	$(MAKE) --no-print-directory --jobs 2 --keep-going --output-sync=recurse test-python-3.15 test-python-3.14t
+	$(MAKE) --no-print-directory --keep-going $(SIDE_BY_SIDE) test-python-3.15 test-python-3.14t
 
+.PRECIOUS: .out/python-%/bin/python
 .out/python-%/bin/python: | $(VENV)/.dev
 	$(BIN)/python -m tests.support.interpreters $* .out/python-$*
 
@@ -184,16 +215,16 @@ $(VENV)/.agents: pyproject.toml constraints.txt $(VENV)/.pip
 	touch $@
 
 test-kafka: kafka mongod agents
-	KAFKA_SERVER=apache $(PYTEST) -m "kafka and not slice" $(PYTEST_ARGS)
+	KAFKA_SERVER=apache $(PYTEST) -m "($(KAFKA_MARKS)) and not slice" $(PYTEST_ARGS)
 
-# Each slice keeps a core busy, and its short timeouts starve it if it has to share that.
-test-slices: WORKERS := 2
+test-slices: WORKERS := $(FEW_WORKERS)
 test-slices: kafka mongod
 	KAFKA_SERVER=apache $(PYTEST) -m slice $(PYTEST_ARGS)
 
-test-upgrade: kafka mongod
-	KAFKA_SERVER=apache $(PYTEST) -m history tests/compatibility/upgrade $(PYTEST_ARGS)
-	$(MAKE) --no-print-directory compare
+test-upgrade: test-rolling compare
+
+test-rolling: kafka mongod
+	KAFKA_SERVER=apache $(PYTEST) -m history $(if $(RELEASE),-k $(RELEASE)) tests/compatibility/upgrade $(PYTEST_ARGS)
 
 # It starts processes of its own, which share one MongoDB and one Kafka.
 compare: kafka mongod
@@ -215,11 +246,18 @@ chaos-lag: kafka mongod
 	$(BIN)/python -m tests.chaos.rollbacks --messages $(or $(MESSAGES),2000) --topology $(TOPOLOGY) \
 		--rounds $(or $(ROUNDS),1) $(if $(MODES),--modes $(MODES))
 
+# The tests that need a core to themselves have a second pass. A choice in PYTEST_ARGS runs wholly in that one.
 matrix:
 	@failed=; for version in $(VERSIONS); do \
-		$(MAKE) --no-print-directory pytest MONGODB=$$version LAB_MONGOD= MARKS= || failed="$$failed $$version"; \
+		run="$(MAKE) --no-print-directory pytest MONGODB=$$version LAB_MONGOD="; \
+		$(if $(PYTEST_ARGS),true,$$run MARKS="not real_time and not slice") || failed="$$failed $$version"; \
+		$$run MARKS="$(if $(PYTEST_ARGS),,real_time or slice)" WORKERS=$(FEW_WORKERS) || failed="$$failed $$version"; \
 	done; test -z "$$failed" || { echo "Failed on MongoDB$$failed" >&2; exit 1; }
 	@echo "Passed on MongoDB $(VERSIONS)"
+
+# The same on a Python from conda-forge, such as matrix-python-3.12.
+matrix-python-%: .out/python-%/bin/python
+	$(MAKE) --no-print-directory --keep-going test-static matrix PYTHON=$< VENV=.out/venv-$*
 
 lint: $(VENV)/.dev
 	$(BIN)/ruff check .
@@ -275,6 +313,13 @@ campaign campaign-long: $(VENV)/.dev
 .out/pymongo-%: $(VENV)/.pip
 	$(PIP_INSTALL_UNPINNED) --target $@ pymongo==$*
 
+# The newest release or pre-release, whatever pyproject.toml allows. It is installed afresh for each run.
+.PHONY: .out/pymongo-next
+.out/pymongo-next: $(VENV)/.pip
+	rm -rf $@
+	$(PIP_INSTALL_UNPINNED) --target $@ --pre '$(NEXT_PYMONGO)'
+	PYTHONPATH=$@ $(BIN)/python -c 'import pymongo; print("PyMongo", pymongo.version)'
+
 campaign:
 	$(BIN)/python -m tests.campaign --seed $(SEED) --records $(or $(RECORDS),4000) --faults $(or $(FAULTS),0) \
 		--topology $(TOPOLOGY) --nodes $(NODES)
@@ -301,7 +346,7 @@ rollbacks: mongod
 		--topology $(TOPOLOGY) $(if $(MAX_LAG),--max-lag $(MAX_LAG))
 
 tables: mongod
-	$(BIN)/pytest -m whole_table tests/sharded $(PYTEST_ARGS)
+	$(BIN)/pytest -m whole_table tests/sharded tests/never_worse $(PYTEST_ARGS)
 
 model: mongod
 	$(BIN)/python -m tests.retry.model --seed $(SEED) $(if $(CASES),--cases $(CASES))

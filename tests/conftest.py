@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import sys
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, nullcontext
 from typing import Any
@@ -19,7 +20,8 @@ from tests.support.broker import uses_embedded_broker
 from tests.support.clock import driven_clock
 from tests.support.kafka_distribution import HAS_CONSUMER_PROTOCOL
 from tests.support.kafka_fixtures import cheap_broker, kafka, open_shop, own_kafka, protocol, shop
-from tests.support.servers import needs_server, servers_forbidden, share_fixtures
+from tests.support.newest_mongodb import mark_for_newest_mongodb
+from tests.support.servers import allow_open_files, needs_server, servers_forbidden, share_fixtures
 from tests.support.sessions import abort_transactions
 from tests.support.slow import mark_slow
 from tests.support.timeouts import patient_aborts, patient_handshakes
@@ -131,21 +133,31 @@ def reset_backlog_gauges() -> None:
     gauges.is_exported = False
 
 
+def pytest_configure() -> None:
+    """Set the limits that the servers inherit."""
+    allow_open_files()
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark twins, slow tests and those with servers; deselect what only another target runs."""
+    """Add the implied markers, and deselect what only another target or system runs."""
     mark_twins(items)
     mark_slow(items)
     for item in items:
-        has_broker = {"kafka", "own_kafka"}.intersection(getattr(item, "fixturenames", ()))
-        if has_broker or item.get_closest_marker("apache_kafka"):
+        fixtures = set(getattr(item, "fixturenames", ()))
+        if "patient_handshakes" in fixtures:
+            item.add_marker("real_time")
+        if fixtures & {"kafka", "own_kafka"} or item.get_closest_marker("apache_kafka"):
             item.add_marker("kafka")
         if needs_server(item):
             item.add_marker("server")
+        mark_for_newest_mongodb(item)
         share_fixtures(item)
     unavailable = ["apache_kafka"] if uses_embedded_broker() else []
     if not HAS_CONSUMER_PROTOCOL:
         unavailable.append("consumer_protocol")
+    if sys.platform != "linux":
+        unavailable.append("linux")
     unavailable += [
         mark for mark in ("history", "whole_table") if mark not in config.option.markexpr
     ]

@@ -1,4 +1,4 @@
-# Each job only calls make, so that its failure can be reproduced with the same command.
+# Each job on Linux and macOS only calls make, so that its failure can be reproduced with the same command.
 name: Test
 
 on:
@@ -32,6 +32,33 @@ jobs:
           cache-dependency-path: constraints.txt
       - run: make check MONGODB=8.0
 
+  macos:
+    name: macOS, make demo check
+    runs-on: macos-15
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: make demo check MONGODB=8.0
+
+  windows:
+    name: Windows, import
+    runs-on: windows-2025
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: python -m pip install --constraint constraints.txt ".[cli,kafka,testing]"
+      - run: python -c "from saferetry import App, AsyncMongoClient, MongoClient; import saferetry.kafka, saferetry.testing"
+
   make:
     name: Python ${{ matrix.python }}, make ${{ matrix.make }}
     needs: check
@@ -53,9 +80,9 @@ jobs:
           - {python: "3.13", make: matrix VERSIONS=8.0}
           - {python: "3.14", make: matrix VERSIONS=8.3}
           # Each PyMongo before the pinned one
-          - {python: "3.11", make: pytest MONGODB=8.0 PYMONGO=4.17.0}
-          - {python: "3.12", make: pytest MONGODB=8.0 PYMONGO=4.18.3}
-          - {python: "3.13", make: pytest MONGODB=8.0 PYMONGO=4.19.0}
+          - {python: "3.11", make: test-main test-slow MONGODB=8.0 PYMONGO=4.17.0}
+          - {python: "3.12", make: test-main test-slow MONGODB=8.0 PYMONGO=4.18.3}
+          - {python: "3.13", make: test-main test-slow MONGODB=8.0 PYMONGO=4.19.0}
           # Apache Kafka, the earlier releases, and what users see first
           - {python: "3.11", make: test-kafka test-slices test-upgrade MONGODB=8.0}
           - {python: "3.11", make: test-kafka KAFKA_VERSION=3.9 MONGODB=8.0}
@@ -96,3 +123,21 @@ jobs:
       - run: make constraints
       - run: git diff constraints.txt
       - run: make test test-slow test-kafka docs MONGODB=8.0
+
+  next-pymongo:
+    name: Beyond the upper bound, ${{ matrix.source }}
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        source: [pymongo, "git+https://github.com/mongodb/mongo-python-driver"]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: make test-client MONGODB=8.0 PYMONGO=next NEXT_PYMONGO=${{ matrix.source }}

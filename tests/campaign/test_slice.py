@@ -51,5 +51,6 @@ def test_every_success_survives_the_disruptions_of_a_topology(topology, disrupti
 
 @pytest.mark.timeout(600)
 @pytest.mark.server
+@pytest.mark.linux
 def test_resource_usage_does_not_grow_with_the_number_of_calls() -> None:
     assert soak(1_500) == []

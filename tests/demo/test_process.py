@@ -47,7 +47,7 @@ def thread_states(pid):
     return {stat.read_text().rpartition(")")[2].split()[0] for stat in stats}
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.linux
 def test_pause_begins_when_every_thread_has_stopped(start):
     process = start(BUSY_THREADS)
     eventually(process.log_tail)

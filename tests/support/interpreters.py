@@ -17,7 +17,7 @@ async def download(version: str, prefix: Path) -> None:
     shutil.rmtree(prefix, ignore_errors=True)
     packages = await solve(
         ["conda-forge"],
-        [f"python {version.removesuffix('t')}.* *_{abi}"],
+        [f"python {version.removesuffix('t')}.*", f"python_abi * *_{abi}"],
         gateway=Gateway(cache_dir=downloads / "repodata"),
         virtual_packages=VirtualPackage.detect(),
     )
@@ -27,7 +27,7 @@ async def download(version: str, prefix: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("version", help="3.13 or later; with a final t, the free-threaded build")
+    parser.add_argument("version", help="such as 3.14; with a final t, the free-threaded build")
     parser.add_argument("folder", type=Path, help="is replaced; the interpreter is its bin/python")
     options = parser.parse_args()
     asyncio.run(download(options.version, options.folder.absolute()))

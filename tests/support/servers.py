@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import resource
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NoReturn
@@ -22,7 +23,15 @@ SERVER_FIXTURES = {
     "standalone",
 }
 
+_OPEN_FILES = 10_240  # the most that every release of macOS grants
 _ADVICE = "use a fixture from SERVER_FIXTURES, or mark the test with pytest.mark.server"
+
+
+def allow_open_files() -> None:
+    """Raise a low limit, such as the 256 of macOS: mongod opens a file for each index."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft < _OPEN_FILES:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (min(_OPEN_FILES, hard), hard))
 
 
 def needs_server(item: pytest.Item) -> bool:

@@ -29,6 +29,7 @@ SLOW = (
     "consumer/test_arbitrary_payloads.py",
     "equivalence/",
     "idempotency/test_infrastructure_errors.py::test_every_named_code",
+    "never_worse/",
     "retry/model/",
     "transaction/test_bulk_rejections.py",
     "transaction/test_contention.py",

@@ -1,0 +1,50 @@
+# shellcheck shell=bash
+# Named, timed steps. A script defines the function `steps`, which calls `step NAME COMMAND...` for each, and ends with
+# `run_steps "$@"`. Its arguments name the steps to run, by default all of them; `--list` only prints them.
+# A failed step stops no other, and is never repeated. This file must work with the bash 3.2 of macOS.
+
+# The status with which a step says that it cannot run here. make never exits with it.
+NOT_RUN=77
+
+step() { "$action" "$@"; }
+
+print_step() { printf '%-20s %s\n' "$1" "${*:2}"; }
+
+time_step() {
+  local name=$1 started=$SECONDS outcome line
+  shift
+  [[ -z $chosen || " $chosen " == *" $name "* ]] || return 0
+  printf '\n==> %s: %s\n' "$name" "$*"
+  (set -e; "$@")
+  case $? in
+    0) outcome=passed ;;
+    "$NOT_RUN") outcome="NOT RUN" ;;
+    *) outcome=FAILED failed="$failed $name" ;;
+  esac
+  line=$(printf '%-20s %6d s  %s' "$name" $((SECONDS - started)) "$outcome")
+  echo "<== $line"
+  summary="$summary$line"$'\n'
+}
+
+run_steps() {
+  local action=print_step chosen="$*" failed="" summary="" list name
+  list=$(steps)
+  if [[ $chosen == --list ]]; then
+    echo "$list"
+    return
+  fi
+  for name in "$@"; do
+    if [[ $'\n'$list != *$'\n'"$name "* ]]; then
+      printf 'There is no step "%s". The steps are:\n%s\n' "$name" "$list" >&2
+      return 2
+    fi
+  done
+  trap 'exit 130' INT
+  action=time_step
+  steps
+  printf '\n%s%-20s %6d s\n' "$summary" "in all" "$SECONDS"
+  if [[ -n $failed ]]; then
+    echo "Failed:$failed" >&2
+    return 1
+  fi
+}
