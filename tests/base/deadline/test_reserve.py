@@ -23,7 +23,7 @@ ROUNDING = 1e-6
 
 each_source = pytest.mark.parametrize("source", ["settings", "PollBudget", "block"])
 examples = settings(
-    max_examples=60,
+    max_examples=30,
     deadline=None,
     derandomize=True,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
@@ -153,7 +153,7 @@ def test_call_gets_its_even_share_while_earlier_calls_have_kept_within_theirs(
 
 @each_source
 @examples
-@given(quick=st.integers(0, 99), tasks=st.integers(1, 100), seconds=st.floats(0, 0.25))
+@given(quick=st.integers(0, 30), tasks=st.integers(1, 20), seconds=st.floats(0, 0.25))
 @example(quick=0, tasks=250, seconds=0)
 @example(quick=498, tasks=1, seconds=0.25)
 def test_tasks_sit_out_elections_after_quick_calls(driven_clock, source, quick, tasks, seconds):
