@@ -139,9 +139,6 @@ def test_examples_behave_as_documented(
     page: Path, tmp_path: Path, mongod: Mongod, admin: RawClient
 ) -> None:
     admin.drop_database("shop")
-    # Celery's worker and producer would race to create this, and the loser would exit.
-    admin.drop_database("celery")
-    admin.celery.create_collection("messages.broadcast", capped=True, size=100_000)
     port = reserve_port()
     text = page.read_text(encoding="utf-8")
     with Broker() as kafka, ExitStack() as background:
