@@ -84,12 +84,13 @@ async def test_overload_gets_only_the_drivers_backoff(store, driven_clock):
     assert (store.log.sends("update"), driven_clock.waits) == (3, [])
 
 
-async def test_write_that_was_sent_outlasts_overload(store, driven_clock):
+@pytest.mark.parametrize("timeout_ms", [30_000, None])
+async def test_write_that_was_sent_outlasts_overload(store, driven_clock, timeout_ms):
     labels = ["RetryableError", "SystemOverloadedError"]
     overload = store.fail("update", times=3, errorCode=462, errorLabels=labels)
     with ExitStack() as stack:
         store.proxy.arm(command="update", on_hit=lambda: stack.enter_context(overload))
-        await done(store.orders(timeoutMS=30_000).update_one({"_id": 0}, INCREMENT))
+        await done(store.orders(timeoutMS=timeout_ms).update_one({"_id": 0}, INCREMENT))
     assert (store.log.sends("update"), store.values()) == (5, [1, 0, 0])
 
 

@@ -22,7 +22,7 @@ from pymongo.errors import (
 
 from saferetry import events
 from saferetry._base import backoff, clock
-from saferetry._base.deadline import MAX_TIME_RATIO, bounded_sleep, current_deadline, expiry
+from saferetry._base.deadline import MAX_TIME_RATIO, bounded_sleep, current_deadline
 from saferetry._base.error_codes import (
     AUTHENTICATION_CODES,
     OVERLOADED_LABEL,
@@ -280,7 +280,7 @@ class RetryLoop(CommandObserver):
     @property
     def _remaining(self) -> float:
         """The seconds within which another attempt may start."""
-        return min(self._deadline, expiry()) - clock.monotonic()
+        return min(self._deadline - clock.monotonic(), available_time())
 
     @property
     def _whole_budget(self) -> float:
@@ -424,8 +424,11 @@ class RetryLoop(CommandObserver):
 
     def _should_retry(self, exc: PyMongoError) -> bool:
         """Return whether another attempt is safe and may end differently."""
-        if exc.has_error_label(OVERLOADED_LABEL) and self._network_error is None:
-            return False  # the driver has already retried as the server asked
+        if exc.has_error_label(OVERLOADED_LABEL):
+            if self._txn_number and self._may_have_run_before(exc):
+                return self._is_safe_to_resend  # only a resend can settle the outcome
+            if self._network_error is None:
+                return False  # the driver has already retried as the server asked
         code = getattr(exc, "code", None)
         if self._txn_number is None:  # nothing has been sent
             if code in AUTHENTICATION_CODES:
@@ -463,9 +466,7 @@ class RetryLoop(CommandObserver):
         """Return whether a write may have had an effect that its error does not list."""
         if self._operation.is_read or self._txn_number is None:
             return False
-        reply = getattr(exc, "details", None) or {}
-        latest_executions = 1 if self._attempt.was_sent and not was_rejected(reply) else 0
-        was_resent = self._attempt.executions > latest_executions
+        was_resent = self._may_have_run_before(exc)
         if may_have_been_applied(exc, is_mongos=self._is_mongos, was_resent=was_resent):
             return True
         if self._multi_write and (yield from self._multi_write.examine_failure(exc)):
@@ -473,6 +474,12 @@ class RetryLoop(CommandObserver):
         bulk = self._operation.bulk
         lists_results = isinstance(exc, BulkWriteError | ClientBulkWriteException)
         return bulk is not None and has_written(bulk) and not lists_results
+
+    def _may_have_run_before(self, exc: PyMongoError) -> bool:
+        """Return whether a send before the one with this error may have been executed."""
+        reply = getattr(exc, "details", None) or {}
+        latest_executions = 1 if self._attempt.was_sent and not was_rejected(reply) else 0
+        return self._attempt.executions > latest_executions
 
     def _decline_resend(self, reason: UnsafeResendError) -> NoReturn:
         """Raise the error that the resend was meant to overcome."""
