@@ -87,7 +87,9 @@ def test_tables_have_every_private_name_that_saferetry_shares_with_the_driver() 
     text = " ".join(f"{path} {names}" for table in tables for path, names in table.items())
     listed = set(re.findall(r"\w+", f"{text.replace('{}', '')} {text.replace('{}', 'Async')}"))
     assert "_retry_internal" in used & drivers
-    assert (used & drivers) - listed - COINCIDENCES == set()
+    # A check of these would load the encryption packages. If one is missing, its first use raises.
+    of_encryption = {"_bypass_auto_encryption", "_key_vault_client", "_key_vault_namespace"}
+    assert (used & drivers) - listed - COINCIDENCES == of_encryption
 
 
 def test_newest_tested_version_is_the_last_that_the_requirement_allows() -> None:

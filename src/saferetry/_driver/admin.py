@@ -59,7 +59,7 @@ def admin_command(
     if encrypts_commands(client):
         session._client = _WithoutEncryption(client)
     try:
-        return (yield from _run_command(client, session, command, address))
+        return (yield from _send_to_admin(client, session, command, address))
     finally:
         # `end_session` would be a step, which a generator that is being closed cannot take.
         client._return_server_session(session._server_session)
@@ -67,10 +67,10 @@ def admin_command(
 
 def command_in_session(session: AnySession, command: Document) -> Steps[Document]:
     """Run a command once on `admin`, in the session's transaction."""
-    return _run_command(session.client, session, command, None)
+    return _send_to_admin(session.client, session, command, None)
 
 
-def _run_command(
+def _send_to_admin(
     client: Any, session: AnySession, command: Document, address: Address | None
 ) -> Steps[Document]:
     """Run a command once on `admin`, bypassing saferetry's dispatch.

@@ -26,8 +26,7 @@ whatever is sent again is the end of what was sent before, and each key ends wit
 from __future__ import annotations
 
 import logging
-from collections import Counter
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
