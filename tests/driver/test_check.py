@@ -88,7 +88,7 @@ def test_tables_have_every_private_name_that_saferetry_shares_with_the_driver() 
     listed = set(re.findall(r"\w+", f"{text.replace('{}', '')} {text.replace('{}', 'Async')}"))
     assert "_retry_internal" in used & drivers
     # A check of these would load the encryption packages. If one is missing, its first use raises.
-    of_encryption = {"_bypass_auto_encryption", "_key_vault_client", "_key_vault_namespace"}
+    of_encryption = {"_bypass_auto_encryption", "_encryption", "_key_vault_client"}
     assert (used & drivers) - listed - COINCIDENCES == of_encryption
 
 

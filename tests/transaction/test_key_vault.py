@@ -6,7 +6,6 @@ import pytest
 from pymongo.errors import EncryptionError
 
 import saferetry
-from saferetry.errors import TransactionUsageError
 from saferetry.testing import make_message
 from tests.support import fail_command
 from tests.support.driving import done
@@ -77,7 +76,9 @@ def customers(service):
 
 
 @pytest.mark.parametrize("lookup", LOOKUPS[:2])
-async def test_new_key_survives_a_rerun(service, customers, replay_disabled, lookup):
+async def test_rerun_encrypts_with_the_key_that_it_commits(
+    service, customers, replay_disabled, lookup
+):
     customers.lookup = lookup
 
     @service.once()
@@ -98,12 +99,12 @@ async def test_replay_neither_repeats_nor_loses_a_new_key(service, customers):
         await done(handle("k"))
     assert service.log.sends("commitTransaction") == 2
     assert (service.runs, decrypted(service.plain_db)) == (1, ["ann"])
-    (creation,) = [each for each in service.log.commands("insert") if each["insert"] == VAULT]
-    assert creation["writeConcern"]["w"] == "majority"
 
 
 @pytest.mark.parametrize("buffer_writes", [False, True])
-def test_new_keys_survive_a_divided_batch(shop, whole_batches, buffer_writes, api):
+def test_divided_batch_encrypts_with_the_keys_that_it_commits(
+    shop, whole_batches, buffer_writes, api
+):
     create_collections(shop.db)
     app = shop.app(client=saferetry.AsyncMongoClient if api.is_async else saferetry.MongoClient)
     customers = Customers(app.client[shop.db.name])
@@ -152,10 +153,10 @@ async def test_vault_may_have_a_client_of_its_own(service, api, mongod, replay_d
     assert (service.runs, decrypted(service.plain_db)) == (2, ["ann"])
 
 
-async def test_automatic_decryption_finds_a_new_key(service):
+async def test_automatic_decryption_finds_a_new_key_of_such_a_vault(service, api, mongod):
     service.client_options["auto_encryption_opts"] = auto_encryption(service.db.name)
     service.connect()
-    customers = Customers(service.db)
+    customers = Customers(service.db, vault_client=api.plain_client(mongod.uri))
 
     @service.once()
     async def handle(key):
@@ -193,26 +194,12 @@ async def test_key_can_be_created_after_another_was_deleted(service, customers):
     assert decrypted(service.plain_db) == ["bob"]
 
 
-async def test_name_of_a_deleted_key_is_taken_until_the_commit(service, customers, monkeypatch):
-    monkeypatch.setattr("saferetry._transaction.outside._PATIENCE", 0.05)
-    key_id = await customers.create_key("ann")
-
-    @service.once()
-    async def handle(key):
-        await done(customers.encryption.delete_key(key_id))
-        await customers.store("ann")
-
-    with pytest.raises(EncryptionError, match="E11000"):
-        await done(handle("k"))
-    assert (service.stored(collection=VAULT), service.stored()) == ([key_id], [])
-
-
 async def test_name_can_move_to_a_new_key(service, customers):
     old_id = await customers.create_key("ann")
+    await done(customers.encryption.encrypt("cached", ALGORITHM, key_alt_name="ann"))
 
     @service.once()
     async def handle(key):
-        await done(customers.encryption.remove_key_alt_name(old_id, "ann"))
         await done(customers.encryption.delete_key(old_id))
         await customers.store("ann")
 
@@ -221,25 +208,43 @@ async def test_name_can_move_to_a_new_key(service, customers):
     assert decrypted(service.plain_db) == ["ann"]
 
 
-def creates_and_deletes_a_key(service, customers):
+async def test_rerun_repeats_the_writes_that_go_with_a_new_key(service, customers, replay_disabled):
     @service.once()
     async def handle(key):
-        await service.insert(1)
-        key_id = await customers.create_key()
-        return (await done(customers.encryption.delete_key(key_id))).deleted_count
+        if not await customers.has_key("ann"):
+            await customers.store("ann")
 
-    return handle
-
-
-async def test_statement_finds_a_key_that_is_newer_than_the_transaction(service, customers):
-    assert await done(creates_and_deletes_a_key(service, customers)("k")) == 1
-    assert (service.runs, service.stored(), service.stored(collection=VAULT)) == (1, [1], [])
+    with conflict_once(service, "commitTransaction"):
+        await done(handle("k"))
+    assert (service.runs, decrypted(service.plain_db)) == (2, ["ann"])
 
 
-async def test_new_keys_do_not_cause_endless_reruns(service, customers, replay_disabled):
-    with pytest.raises(TransactionUsageError, match="key vault"):
-        await done(creates_and_deletes_a_key(service, customers)("k"))
-    assert service.runs == 2
+async def test_key_of_a_failed_handler_is_not_used_afterwards(service, customers):
+    @service.once()
+    async def handle(key):
+        await customers.store("ann")
+        raise HandlerError
+
+    with pytest.raises(HandlerError):
+        await done(handle("k"))
+    await customers.store("ann")
+    assert decrypted(service.plain_db) == ["ann"]
+
+
+async def test_key_of_a_failed_nested_call_is_not_used_afterwards(service, customers):
+    @service.once()
+    async def sign_up(key):
+        await customers.store("ann")
+        raise HandlerError
+
+    @service.once()
+    async def handle(key):
+        with suppress(HandlerError):
+            await done(sign_up(key))
+        await done(customers.encryption.encrypt("ann", ALGORITHM, key_alt_name="ann"))
+
+    with pytest.raises(EncryptionError, match="not all keys"):
+        await done(handle("k"))
 
 
 async def test_call_that_only_creates_a_key_is_not_repeated(service, customers):
@@ -250,17 +255,3 @@ async def test_call_that_only_creates_a_key_is_not_repeated(service, customers):
     for _ in range(2):
         await done(handle("k"))
     assert len(service.stored(collection=VAULT)) == 1
-
-
-@pytest.mark.parametrize("command", ["insert", "find"])
-async def test_caught_outage_of_the_vault_still_causes_a_rerun(service, customers, admin, command):
-    @service.once()
-    async def handle(key):
-        with suppress(Exception):
-            await customers.store("ann")
-
-    vault = service.db[VAULT].full_name
-    options = {"commands": [command], "times": 1, "errorCode": 133, "namespace": vault}
-    with fail_command(admin, app_name=service.app.name, **options):
-        await done(handle("k"))
-    assert (service.runs, decrypted(service.plain_db)) == (2, ["ann"])

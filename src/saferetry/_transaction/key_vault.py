@@ -1,36 +1,37 @@
-"""Keeps the data keys of client-side encryption out of a handler's transaction.
+"""Keeps a data key that may yet be rolled back out of libmongocrypt's cache.
 
-libmongocrypt caches each key with its names. If a rollback removed a new key, the next attempt
-would still encrypt with it, and commit a value that nobody can decrypt. So keys are created and
-named outside the transaction, as they are under `with_transaction`.
+libmongocrypt caches each key with its names for a minute. If a rollback removed a new key, the next
+attempt would still encrypt with it, and commit a value that nobody can decrypt. So once an attempt
+has created or named a key, it uses a cache of its own, which ends with it.
 
-The transaction's snapshot lacks such a key, which has two consequences in `ServerTransaction`:
+The key itself stays in the transaction. If it survived a rollback, the rerun of "if there is no
+key, create it and store the customer" would find the key and never store the customer.
 
-- Reads of the vault, even the handler's own `find_one`, stay outside too. That ends when the
-  transaction writes to the vault, or the handler would find a key that its commit will delete.
-- Other writes, such as `delete_key`, are statements, so that a failed handler destroys no key.
-  The transaction is first replayed on a snapshot that has the new keys.
+A vault with a client of its own cannot join the transaction. Its keys are created and read outside,
+as they are under `with_transaction`, and so are never rolled back.
 """
 
 from __future__ import annotations
 
 import functools
 from typing import Any
-
-from pymongo.errors import PyMongoError
+from weakref import WeakKeyDictionary
 
 from saferetry._base.steps import Steps
 from saferetry._driver.binding import current_transaction, run_outside_transaction
-from saferetry._driver.encryption import KeyVaultCall, intercept_key_vault_calls
+from saferetry._driver.encryption import KeyCaches, KeyVaultCall, intercept_key_vault_calls
 from saferetry._driver.types import AnyClient
 from saferetry._transaction.outside import outside_transaction
 from saferetry._transaction.transaction import ServerTransaction
+
+# Also by the number of savepoints that were rolled back, because each may have removed a key.
+_own_caches = WeakKeyDictionary[ServerTransaction, dict[int, KeyCaches]]()
 
 
 @functools.cache
 def install_key_vault_rules() -> None:
     """Patch `ClientEncryption`, once. Its calls outside handlers are unaffected."""
-    intercept_key_vault_calls(read=_read_keys, change=_change_key)
+    intercept_key_vault_calls(read=_read_keys, change=_change_key, caches=_caches_for)
 
 
 def _read_keys(call: KeyVaultCall) -> Steps[Any]:
@@ -45,18 +46,18 @@ def _send(call: KeyVaultCall) -> Steps[Any]:
 
 
 def _change_key(call: KeyVaultCall) -> Steps[Any]:
-    transaction = _transaction_on(call.client)
+    if (transaction := _transaction_on(call.client)) is not None:
+        _own_caches[transaction] = {}  # a cached name may be about to mean another key
+        return (yield call.send)
     with outside_transaction():
-        if transaction is None:
-            return (yield call.send)
-        transaction.refuse_if_rolled_back()
-        try:
-            return (yield call.send)
-        except PyMongoError as exc:
-            transaction.on_error_outside(exc)
-            raise
-        finally:
-            transaction.on_key_change(call.vault)
+        return (yield call.send)
+
+
+def _caches_for(client: AnyClient) -> KeyCaches | None:
+    transaction = _transaction_on(client)
+    if transaction is None or transaction not in _own_caches:
+        return None
+    return _own_caches[transaction].setdefault(len(transaction.rolled_back), {})
 
 
 def _transaction_on(client: AnyClient) -> ServerTransaction | None:

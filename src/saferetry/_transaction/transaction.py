@@ -31,7 +31,6 @@ from saferetry._driver.binding import (
     run_outside_transaction,
 )
 from saferetry._driver.cluster_identity import same_cluster
-from saferetry._driver.encryption import key_vaults
 from saferetry._driver.operation import TRANSACTION_ENDS, Operation
 from saferetry._driver.outside import changes_only_documents, targets_of
 from saferetry._driver.session import mark_dirty, new_session
@@ -96,8 +95,6 @@ class ServerTransaction(Transaction, StatementExecutor):
         self._deferred: set[Operation] = set()  # waiting for an inner transaction to end
         self._process_id = os.getpid()
         self._enclosing = current_transaction.get()  # of a handler on another cluster
-        self._written_collections: set[str] = set()
-        self._changed_vaults: set[str] = set()  # with data keys that the snapshot may lack
 
     @property
     def enclosing(self) -> AmbientTransaction | None:
@@ -362,9 +359,6 @@ class ServerTransaction(Transaction, StatementExecutor):
             self._refuse_if_unsupported(operation)
             if operation.name in _INDEX_OPERATIONS:
                 return (yield from self._execute_outside(operation))
-            if key_vaults and self._reads_committed_keys(operation):
-                return (yield from self._read_outside(operation))
-            yield from self._catch_up_with_keys(operation)
             contention = self.budget.contention
             started = clock.monotonic() - contention.seconds_behind_others
             transactions = self._sender.transactions
@@ -387,63 +381,28 @@ class ServerTransaction(Transaction, StatementExecutor):
         # An index build would wait for this transaction's locks. Behind a load balancer, any
         # operation could wait for the connection that the transaction has pinned.
         if operation.name == "createIndexes" or self._client.options.load_balanced:
-            self._refuse_endless_reruns(operation, "an index operation")
+            self._refuse_endless_reruns(operation)
             yield from self._sender.suspend()
         try:
             return (yield operation.send_without_session)
         except PyMongoError as exc:
-            if classify(exc).may_pass:
+            fault = classify(exc)
+            if fault.may_pass:
                 # The rerun must send it again.
                 self.budget.history.indexed_by.pop(operation.target, None)
-            self.on_error_outside(exc)
+                self.lifecycle.doom(exc, retry=True)
+            elif fault is Fault.PERMANENT:
+                self._sender.doom_for_infrastructure(exc)
             raise
 
-    def on_error_outside(self, exc: PyMongoError) -> None:
-        """Rule out the commit if the infrastructure has failed what was sent for the handler."""
-        fault = classify(exc)
-        if fault.may_pass:
-            self.lifecycle.doom(exc, retry=True)
-        elif fault is Fault.PERMANENT:
-            self._sender.doom_for_infrastructure(exc)
-
-    def on_key_change(self, vault: str) -> None:
-        """Note that the handler has created or named a data key, which uses up the call's key."""
-        self._changed_vaults.add(vault)
-        self._log.write_counts.update(active_scopes.get())
-
-    def _reads_committed_keys(self, operation: Operation) -> bool:
-        """Return whether a read of a key vault stays outside. `key_vault` has the reasons."""
-        return (
-            operation.only_reads
-            and operation.name != "getMore"
-            and operation.target in key_vaults
-            and operation.target not in self._written_collections
-        )
-
-    def _read_outside(self, operation: Operation) -> Steps[Any]:
-        try:
-            return (yield from operation.send_with_implicit_session())
-        except PyMongoError as exc:
-            self.on_error_outside(exc)
-            raise
-
-    def _catch_up_with_keys(self, operation: Operation) -> Steps[None]:
-        """Note a statement's writes, and replay if it needs data keys that the snapshot lacks."""
-        if not operation.is_read:  # any collection may later turn out to be a vault
-            self._written_collections |= targets_of(operation)
-        if self._changed_vaults and self._changed_vaults & targets_of(operation):
-            self._refuse_endless_reruns(operation, "a write to a key vault with a new data key")
-            self._changed_vaults.clear()
-            yield from self._sender.suspend()
-
-    def _refuse_endless_reruns(self, operation: Operation, what: str) -> None:
-        """Let an operation cause one rerun, by which time its index or data key exists."""
+    def _refuse_endless_reruns(self, operation: Operation) -> None:
+        """Let an index operation cause one rerun, after which an ODM no longer sends it."""
         if self._log.can_replay:
             return
         first = self.budget.history.indexed_by.setdefault(operation.target, self.lifecycle)
         if first is not self.lifecycle:
             raise self.refuse(
-                f"{what} after statements that are too large or too many to replay",
+                "an index operation after statements that are too large or too many to replay",
                 "run it at start-up, or before the handler's first statement",
             )
 
