@@ -8,7 +8,7 @@ import pymongo
 import pytest
 from bson.errors import InvalidDocument
 from pymongo import DeleteOne, InsertOne, UpdateMany
-from pymongo.errors import NetworkTimeout
+from pymongo.errors import ExecutionTimeout, NetworkTimeout
 
 import saferetry
 from saferetry._base import clock
@@ -124,10 +124,12 @@ async def test_other_work_is_sent_without_a_lookup(store, orders):
 
     await time_out(store, orders.update_many, {}, CLOSE)
     await time_out(store, orders.update_many, {}, {"$set": {"state": "open"}})
+    unreplicated = orders.with_options(write_concern=pymongo.WriteConcern(w=1))
+    await time_out(store, unreplicated.update_many, {}, CLOSE)
     with saferetry.repeatable():
         await time_out(store, orders.update_many, {}, CLOSE)
     await store.api.run_concurrently(other_caller, 1)
-    assert store.log.names() == ["update"] * 4
+    assert store.log.names() == ["update"] * 5
 
 
 async def test_increment_is_refused_and_later_counts_as_new_work(store, orders, driven_clock):
@@ -161,6 +163,17 @@ async def test_repeat_waits_under_automatic_encryption(store, orders):
     for _ in range(2):
         await time_out(store, encrypted.update_many, {}, CLOSE)
     assert store.log.sends("update") == 1
+
+
+async def test_session_of_a_write_that_had_no_time_is_not_reused(store, monkeypatch):
+    orders = store.orders()
+    await done(orders.find_one())
+    monkeypatch.setattr("pymongo._csot.get_rtt", lambda: 2 * PATIENCE)
+    with pytest.raises(ExecutionTimeout), pymongo.timeout(PATIENCE):
+        await done(orders.update_many({}, CLOSE))
+    await done(orders.find_one())
+    [copy] = abandoned.copies
+    assert store.log.commands("find")[-1]["lsid"]["id"] != copy.send.session_id
 
 
 async def test_write_that_could_not_be_encoded_is_not_remembered(store):

@@ -44,7 +44,7 @@ CALLS = {
 @pytest.mark.parametrize("command", CALLS)
 @pytest.mark.parametrize("timeout_ms", [30_000, 0, None], ids=["client", "unlimited", "block"])
 async def test_retries_go_on_and_back_off_after_the_first(store, driven_clock, command, timeout_ms):
-    orders = store.orders(timeoutMS=timeout_ms)
+    orders = store.orders(timeoutMS=timeout_ms, socketTimeoutMS=0)
     block = pymongo.timeout(30) if timeout_ms is None else nullcontext()
     with store.fail(command, times=5, **TRANSIENT), block:
         await done(CALLS[command](orders))
@@ -92,6 +92,14 @@ async def test_write_that_was_sent_outlasts_overload(store, driven_clock, timeou
         store.proxy.arm(command="update", on_hit=lambda: stack.enter_context(overload))
         await done(store.orders(timeoutMS=timeout_ms).update_one({"_id": 0}, INCREMENT))
     assert (store.log.sends("update"), store.values()) == (5, [1, 0, 0])
+
+
+@pytest.mark.usefixtures("patient_handshakes")
+async def test_slow_write_gets_a_longer_wait_although_the_timeout_is_zero(store):
+    orders = store.orders(timeoutMS=0, socketTimeoutMS=200)
+    with store.fail("update", times=20, blockConnection=True, blockTimeMS=300):
+        await done(orders.update_one({"_id": 0}, INCREMENT))
+    assert (store.log.sends("update") < 20, store.values()) == (True, [1, 0, 0])
 
 
 async def test_disabled_client_does_not_pause(store, driven_clock):

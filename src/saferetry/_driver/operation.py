@@ -13,6 +13,7 @@ from pymongo.asynchronous.collection import AsyncCollection
 from pymongo.collection import Collection
 from pymongo.errors import PyMongoError
 from pymongo.message import _GetMore, _Query
+from pymongo.write_concern import WriteConcern
 
 from saferetry._base.steps import Steps
 from saferetry._driver.backend import backend_of
@@ -126,6 +127,12 @@ class Operation:
         if self.bulk is not None:
             return self.bulk.codec_options
         return getattr(self._owner, "codec_options", self.client.codec_options)
+
+    @property
+    def write_concern(self) -> WriteConcern:
+        """That of a write outside a transaction. The driver adds it to the command only late."""
+        owner = self.bulk._raw if isinstance(self.bulk, ClientBulk) else self.collection
+        return owner.write_concern
 
     @property
     def target(self) -> str:

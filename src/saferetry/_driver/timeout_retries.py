@@ -21,16 +21,16 @@ from saferetry._driver.types import AnyClient
 
 
 class TimeoutBackoff:
-    """Mixin for PyMongo's `_ClientConnectionRetryable`. Its first retry stays immediate.
-
-    The driver chooses the number of retries when it creates this object, so the timeout must be in
-    force by then.
-    """
+    """Mixin for PyMongo's `_ClientConnectionRetryable`. Its first retry stays immediate."""
 
     # The driver's attributes.
     _client: AnyClient
     _attempt_number: int
     _max_retries: float  # finite without a timeout, and once the driver backs off from overload
+
+    def retry_until_timeout(self) -> None:
+        """Retry as the driver does if a timeout is already in force when it creates this object."""
+        self._max_retries = math.inf
 
     def select_server(self) -> Any:
         """Wait until a suitable server is known; the async client returns an awaitable."""

@@ -102,6 +102,7 @@ class RetryLoop(CommandObserver):
         self._operation = operation
         self._session = session
         self._client_state = state
+        self._attempt = new_attempt(operation, self, self._make_resend_safe)
         if operation.bulk is not None:
             self._multi_write = MultiWrite(operation)
 
@@ -112,13 +113,14 @@ class RetryLoop(CommandObserver):
 
     def _run_within_timeout(self) -> Steps[Any]:
         with clients_timeout(self._operation.client):
+            # With `timeoutMS=0` the socket timeout applies, which only this loop can lengthen.
+            if remaining_timeout() is not None or not self._client_state.socket_timeout:
+                self._attempt.retry_until_timeout()
             return (yield from self._run())
 
     def _run(self) -> Steps[Any]:
         if self._client_state.unreleased:
             yield from kill_unreleased(self._operation.client)
-        # Only now, because the driver chooses its number of retries by the timeout in force.
-        self._attempt = new_attempt(self._operation, self, self._make_resend_safe)
         self._limit = TimeLimit(0.0)
         # Under `pymongo.timeout` or `timeoutMS`, the driver retries and limits by itself.
         if remaining_timeout() is None:
@@ -236,6 +238,8 @@ class RetryLoop(CommandObserver):
 
     def on_reply(self, reply: Document) -> None:
         """Note what a reply proves, and interrupt a write whose reply decides nothing."""
+        if not reply:
+            return  # after a network error, PyMongo 4.17 invents one for `MongoClient.bulk_write`
         self._client_state.has_authenticated = True
         if self._attempt.is_probing:
             self._was_shed = is_load_shedding(reply)

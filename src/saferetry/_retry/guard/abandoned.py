@@ -17,12 +17,14 @@ from typing import Any, NamedTuple
 
 from bson import DatetimeMS, ObjectId, Timestamp
 from pymongo.errors import NetworkTimeout
+from pymongo.write_concern import WriteConcern
 
 from saferetry._base import backoff, clock
 from saferetry._base.steps import Sleep, Steps
 from saferetry._driver.bulk import WriteOperation
 from saferetry._driver.connection import Connection
 from saferetry._driver.operation import Operation
+from saferetry._driver.session import mark_dirty
 from saferetry._driver.timeouts import available_time
 from saferetry._driver.topology import servers_of
 from saferetry._driver.types import Address, AnyClient, Document
@@ -56,6 +58,7 @@ class AbandonedCopy:
 
     send: Send
     caller: Caller
+    write_concern: WriteConcern  # a weaker one can succeed while the copy awaits replication
     size: int  # in statements
     filters: bytes  # a digest, which rules out most other writes cheaply
     statements: FailedStatements
@@ -89,7 +92,10 @@ def remember(
             copies.pop(older, None)
     writes, bounds, filters = _split_off_bounds(operation, writes)
     statements = FailedStatements(writes, let, operation.codec_options, started)
-    copies[AbandonedCopy(send, Caller(), len(writes), filters, statements, bounds)] = None
+    concern = operation.write_concern
+    copies[AbandonedCopy(send, Caller(), concern, len(writes), filters, statements, bounds)] = None
+    if operation.session is not None:
+        mark_dirty(operation.session)  # or its next user would be taken for the copy
 
 
 def check_not_repeated(
@@ -113,6 +119,7 @@ def check_not_repeated(
         for copy in copies.copy()
         if copy.filters == filters
         and copy.caller.is_current
+        and copy.write_concern == operation.write_concern
         and copy.send.address in addresses
         and _none_has_fallen(copy.bounds, bounds)
         and copy.statements.are_repeated_by(writes, let, operation.codec_options)
