@@ -167,10 +167,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = [item for item in items if item not in deselected]
 
 
+def pytest_collectstart() -> None:
+    """Suspend garbage collection, which would take a fifth of the time to collect the tests."""
+    gc.disable()
+
+
 def pytest_collection_finish() -> None:
     """Exempt all that was imported from garbage collection, whose pauses outlast short timeouts."""
     gc.collect()
     gc.freeze()
+    gc.enable()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -22,6 +22,7 @@ def test_missing_driver_attribute_is_reported_with_the_pymongo_version(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(check._SHARED_NAMES, "common:BaseObject", "_not_there")
+    monkeypatch.setattr(check, "_NEWEST_TESTED", pymongo.version_tuple[:2])  # for PYMONGO=next
     with pytest.raises(
         DriverMismatchError,
         match=r"PyMongo 4\.\d+\.\d+ lacks .*BaseObject\._not_there.*install PyMongo",
@@ -88,7 +89,7 @@ def test_tables_have_every_private_name_that_saferetry_shares_with_the_driver() 
     listed = set(re.findall(r"\w+", f"{text.replace('{}', '')} {text.replace('{}', 'Async')}"))
     assert "_retry_internal" in used & drivers
     # A check of these would load the encryption packages. If one is missing, its first use raises.
-    of_encryption = {"_bypass_auto_encryption", "_encryption", "_key_vault_client"}
+    of_encryption = {"_bypass_auto_encryption", "_encryption", "_EncryptionIO", "_key_vault_client"}
     assert (used & drivers) - listed - COINCIDENCES == of_encryption
 
 

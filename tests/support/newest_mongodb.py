@@ -1,4 +1,4 @@
-"""The tests that CI runs on the newest MongoDB: every async twin, and the client and the handlers.
+"""The tests that CI runs on the newest MongoDB: the async twins, the client and the handlers.
 
 `make test` runs the sync twins on the default server, so each pair covers two releases at no cost.
 """
@@ -13,7 +13,6 @@ _CLIENT_AND_HANDLERS = (
     "tests/idempotency/",
     "tests/identity/",
     "tests/retry/",
-    "tests/rollback/test_migrations.py",
     "tests/sharded/",
     "tests/test_client.py",
     "tests/transaction/",
@@ -25,9 +24,7 @@ def mark_for_newest_mongodb(item: pytest.Item) -> None:
     markers = {marker.name for marker in item.iter_markers()}
     if markers & {"sync_twin", "real_time", "slice"}:
         return
-    if "server" in markers:
-        is_selected = "async_twin" in markers or item.nodeid.startswith(_CLIENT_AND_HANDLERS)
-    else:  # only what has not run yet, because the server makes no difference
-        is_selected = "async_twin" in markers and "both_runners" not in markers
-    if is_selected:
+    runs_nowhere_else = "async_twin" in markers and "both_runners" not in markers
+    is_worth_repeating = "server" in markers and "slow" not in markers
+    if runs_nowhere_else or (is_worth_repeating and item.nodeid.startswith(_CLIENT_AND_HANDLERS)):
         item.add_marker("newest_mongodb")
