@@ -204,8 +204,9 @@ async def test_name_can_move_to_a_new_key(service, customers):
         await customers.store("ann")
 
     await done(handle("k"))
+    await customers.store("ann")
     assert old_id not in service.stored(collection=VAULT)
-    assert decrypted(service.plain_db) == ["ann"]
+    assert decrypted(service.plain_db) == ["ann", "ann"]
 
 
 async def test_rerun_repeats_the_writes_that_go_with_a_new_key(service, customers, replay_disabled):

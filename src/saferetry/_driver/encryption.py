@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from operator import attrgetter
 from types import ModuleType
 from typing import Any, NamedTuple, TypeAlias
+from weakref import WeakSet
 
 from saferetry._base.steps import Steps
 from saferetry._driver.backend import backend_of
@@ -13,14 +15,15 @@ from saferetry._driver.binding import current_transaction
 from saferetry._driver.types import AnyClient
 
 _READS = ("encrypt", "encrypt_expression", "decrypt", "get_key", "get_key_by_alt_name")
-_CHANGES = ("create_data_key", "add_key_alt_name")
 _CLASSES = {
     "pymongo.synchronous.encryption": "ClientEncryption",
     "pymongo.asynchronous.encryption": "AsyncClientEncryption",
 }
 
-# An encrypter of pymongocrypt holds a cache of keys. These are substitutes, by their originals.
+# An encrypter of pymongocrypt holds a cache of keys. These are substitutes, one for each vault.
 KeyCaches: TypeAlias = dict[object, object]
+
+_bypassed = WeakSet[Any]()  # the shared encrypters for which a substitute has been used
 
 
 class KeyVaultCall(NamedTuple):
@@ -45,38 +48,57 @@ def intercept_key_vault_calls(*, read: CallRunner, change: CallRunner, caches: C
     """
     import wrapt  # noqa: PLC0415 - the client alone does not need it
 
+    def wrap(owner: type, method: str, runner: CallRunner, path_to_client: str) -> None:
+        wrapper = partial(_intercept, runner, attrgetter(path_to_client))
+        wrapt.wrap_function_wrapper(owner, method, wrapper)
+
     def patch(module: ModuleType) -> None:
         owner = getattr(module, _CLASSES[module.__name__])
         owner._encryption = property(partial(_get_encrypter, caches), _set_encrypter)
-        for methods, runner in ((_READS, read), (_CHANGES, change)):
-            for method in methods:
-                wrapt.wrap_function_wrapper(owner, method, partial(_intercept, runner))
+        for method in _READS:
+            wrap(owner, method, read, "_key_vault_client")
+        wrap(owner, "add_key_alt_name", change, "_key_vault_client")
+        # Not `create_data_key`, which the application may have bound to a name before this patch.
+        wrap(module._EncryptionIO, "insert_data_key", change, "key_vault_coll.database.client")
 
     for module_name in _CLASSES:
         wrapt.register_post_import_hook(patch, module_name)
 
 
 def _get_encrypter(choose_caches: CacheChoice, encryption: Any) -> object:
-    shared = vars(encryption)["_encryption"]  # None once it is closed
-    if shared is None or (caches := choose_caches(encryption._key_vault_client)) is None:
-        return shared
-    if shared not in caches:  # libmongocrypt cannot remove a key from a cache
-        caches[shared] = type(shared)(shared.callback, shared.mongocrypt._MongoCrypt__opts)
-    return caches[shared]
+    shared = vars(encryption)["_encryption"]
+    if shared is None:  # it is closed
+        return None
+    vault = shared.callback
+    if (caches := choose_caches(encryption._key_vault_client)) is not None:
+        if vault not in caches:
+            caches[vault] = _with_empty_cache(shared)
+        # Fetching a new key would have evicted an old one of the same name from the shared cache.
+        _bypassed.add(shared)
+        return caches[vault]
+    if shared in _bypassed:
+        shared = encryption._encryption = _with_empty_cache(shared)
+    return shared
 
 
 def _set_encrypter(encryption: object, encrypter: object) -> None:
     vars(encryption)["_encryption"] = encrypter
 
 
+def _with_empty_cache(encrypter: Any) -> object:
+    """Return a new encrypter, because libmongocrypt cannot remove a key from a cache."""
+    return type(encrypter)(encrypter.callback, encrypter.mongocrypt._MongoCrypt__opts)
+
+
 def _intercept(
     runner: CallRunner,
+    client_of: Callable[[object], AnyClient],
     original: Callable[..., object],
-    encryption: Any,
+    owner: object,
     args: tuple[object, ...],
     kwargs: Any,
 ) -> object:
     if current_transaction.get() is None:
         return original(*args, **kwargs)
-    call = KeyVaultCall(encryption._key_vault_client, partial(original, *args, **kwargs))
+    call = KeyVaultCall(client_of(owner), partial(original, *args, **kwargs))
     return backend_of(call.client).run(runner(call))
