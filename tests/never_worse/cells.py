@@ -19,7 +19,7 @@ from tests.never_worse.proxy import CellProxy
 from tests.support import PATIENCE, eventually, random_name
 from tests.support.driving import Api, done
 
-TRIES = 4  # of the application's loop
+TRIES = 12  # of the application's loop; without the driver's retries, each rejection takes one
 # More cells would compete for the processor until their short timeouts expire.
 CELLS_AT_ONCE = 100
 # The cells that connect within this many seconds share an election. A busy machine thus holds more

@@ -21,6 +21,8 @@ from tests.never_worse.operations import COLLECTION, OPERATIONS
 from tests.support import random_name
 from tests.support.sessions import abort_transactions
 
+pytestmark = pytest.mark.real_time
+
 SAMPLE_STRIDE = 17  # a prime, so that it falls on other operations for each connection
 RUNNERS = ["sync", "async"]
 # These fail with PyMongo on a healthy server.
