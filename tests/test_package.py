@@ -96,7 +96,7 @@ def test_encryption_is_patched_only_when_the_program_imports_it() -> None:
             saferetry.App("billing", client, database="shop")
         loaded = [name for name in sys.modules if name.endswith(("pymongocrypt", ".encryption"))]
         from pymongo.encryption import ClientEncryption
-        print(json.dumps([loaded, hasattr(ClientEncryption.create_data_key, "__wrapped__")]))
+        print(json.dumps([loaded, hasattr(ClientEncryption.encrypt, "__wrapped__")]))
     """)
     assert (loaded, is_patched) == (["saferetry._driver.encryption"], True)
 

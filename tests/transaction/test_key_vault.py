@@ -202,6 +202,8 @@ async def test_name_can_move_to_a_new_key(service, customers):
     async def handle(key):
         await done(customers.encryption.delete_key(old_id))
         await customers.store("ann")
+        with saferetry.outside_transaction():  # as another thread might, which sees the old key
+            await done(customers.encryption.encrypt("query", ALGORITHM, key_alt_name="ann"))
 
     await done(handle("k"))
     await customers.store("ann")

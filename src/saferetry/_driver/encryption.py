@@ -20,10 +20,35 @@ _CLASSES = {
     "pymongo.asynchronous.encryption": "AsyncClientEncryption",
 }
 
-# An encrypter of pymongocrypt holds a cache of keys. These are substitutes, one for each vault.
-KeyCaches: TypeAlias = dict[object, object]
 
-_bypassed = WeakSet[Any]()  # the shared encrypters for which a substitute has been used
+class KeyCaches:
+    """Caches of data keys that stand in for those of the `ClientEncryption` objects. Thread-safe.
+
+    A cache belongs to one of pymongocrypt's encrypters, which cannot remove a key from it.
+    """
+
+    def __init__(self) -> None:
+        self._substitutes: dict[object, object] = {}
+        self._bypassed: set[object] = set()
+
+    def substitute_for(self, encrypter: Any) -> object:
+        """Return the encrypter to use in place of a shared one."""
+        vault, substitutes = encrypter.callback, self._substitutes
+        if vault not in substitutes:
+            substitutes[vault] = _with_empty_cache(encrypter)
+            self._bypassed.add(vault)
+        return substitutes[vault]
+
+    def clear(self) -> None:
+        """Forget all keys."""
+        self._substitutes = {}
+
+    def expire_shared(self) -> None:
+        """Empty the bypassed caches, where a new key would have evicted an old one of its name."""
+        _expired_vaults.update(self._bypassed.copy())
+
+
+_expired_vaults = WeakSet[Any]()
 
 
 class KeyVaultCall(NamedTuple):
@@ -69,16 +94,12 @@ def _get_encrypter(choose_caches: CacheChoice, encryption: Any) -> object:
     shared = vars(encryption)["_encryption"]
     if shared is None:  # it is closed
         return None
-    vault = shared.callback
     if (caches := choose_caches(encryption._key_vault_client)) is not None:
-        if vault not in caches:
-            caches[vault] = _with_empty_cache(shared)
-        # Fetching a new key would have evicted an old one of the same name from the shared cache.
-        _bypassed.add(shared)
-        return caches[vault]
-    if shared in _bypassed:
-        shared = encryption._encryption = _with_empty_cache(shared)
-    return shared
+        return caches.substitute_for(shared)
+    if shared.callback in _expired_vaults:
+        encryption._encryption = _with_empty_cache(shared)
+        _expired_vaults.discard(shared.callback)
+    return vars(encryption)["_encryption"]
 
 
 def _set_encrypter(encryption: object, encrypter: object) -> None:
@@ -86,7 +107,6 @@ def _set_encrypter(encryption: object, encrypter: object) -> None:
 
 
 def _with_empty_cache(encrypter: Any) -> object:
-    """Return a new encrypter, because libmongocrypt cannot remove a key from a cache."""
     return type(encrypter)(encrypter.callback, encrypter.mongocrypt._MongoCrypt__opts)
 
 

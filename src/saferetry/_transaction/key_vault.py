@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import functools
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from saferetry._base.steps import Steps
 from saferetry._driver.binding import current_transaction, run_outside_transaction
@@ -23,9 +22,6 @@ from saferetry._driver.encryption import KeyCaches, KeyVaultCall, intercept_key_
 from saferetry._driver.types import AnyClient
 from saferetry._transaction.outside import outside_transaction
 from saferetry._transaction.transaction import ServerTransaction
-
-# Also by the number of savepoints that were rolled back, because each may have removed a key.
-_own_caches = WeakKeyDictionary[ServerTransaction, dict[int, KeyCaches]]()
 
 
 @functools.cache
@@ -47,7 +43,8 @@ def _send(call: KeyVaultCall) -> Steps[Any]:
 
 def _change_key(call: KeyVaultCall) -> Steps[Any]:
     if (transaction := _transaction_on(call.client)) is not None:
-        _own_caches[transaction] = {}  # a cached name may be about to mean another key
+        transaction.key_caches = transaction.key_caches or KeyCaches()
+        transaction.key_caches.clear()  # a cached name may be about to mean another key
         return (yield call.send)
     with outside_transaction():
         return (yield call.send)
@@ -55,9 +52,7 @@ def _change_key(call: KeyVaultCall) -> Steps[Any]:
 
 def _caches_for(client: AnyClient) -> KeyCaches | None:
     transaction = _transaction_on(client)
-    if transaction is None or transaction not in _own_caches:
-        return None
-    return _own_caches[transaction].setdefault(len(transaction.rolled_back), {})
+    return None if transaction is None else transaction.key_caches
 
 
 def _transaction_on(client: AnyClient) -> ServerTransaction | None:

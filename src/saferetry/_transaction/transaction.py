@@ -31,6 +31,7 @@ from saferetry._driver.binding import (
     run_outside_transaction,
 )
 from saferetry._driver.cluster_identity import same_cluster
+from saferetry._driver.encryption import KeyCaches
 from saferetry._driver.operation import TRANSACTION_ENDS, Operation
 from saferetry._driver.outside import changes_only_documents, targets_of
 from saferetry._driver.session import mark_dirty, new_session
@@ -95,6 +96,7 @@ class ServerTransaction(Transaction, StatementExecutor):
         self._deferred: set[Operation] = set()  # waiting for an inner transaction to end
         self._process_id = os.getpid()
         self._enclosing = current_transaction.get()  # of a handler on another cluster
+        self.key_caches: KeyCaches | None = None  # once it has a new data key; see `key_vault`
 
     @property
     def enclosing(self) -> AmbientTransaction | None:
@@ -134,7 +136,11 @@ class ServerTransaction(Transaction, StatementExecutor):
                 self.lifecycle.doom(None, retry=True)
             self.lifecycle.begin_commit()
         committer = TransactionCommitter(self.session, self._sender, self._log, self.budget)
-        yield from committer.commit()
+        try:
+            yield from committer.commit()
+        finally:  # also if the outcome is unknown
+            if self.key_caches is not None:
+                self.key_caches.expire_shared()
         self.lifecycle.apply(Trigger.FINISH)
         for session in self.joined_sessions.copy():  # a background thread may add one
             self._advance(session)
@@ -282,6 +288,8 @@ class ServerTransaction(Transaction, StatementExecutor):
     def roll_back_to(self, savepoint: object, error: BaseException) -> None:
         """Undo a savepoint's writes by replaying the transaction without them."""
         self.rolled_back.add(savepoint)
+        if self.key_caches is not None:
+            self.key_caches.clear()
         if not self.write_count(savepoint):
             return
         if self._log.can_replay:
