@@ -112,6 +112,19 @@ def test_the_target_of_a_proxy_is_reset_and_keeps_its_constants(proxy, make, fee
     assert run_thrice(work, Plain(user=proxy(lambda: user))) == [(100 - fee, True)] * 3
 
 
+@pytest.mark.parametrize("proxy", [LocalProxy, ForwardsAll, celery.local.Proxy])
+def test_the_holder_of_a_proxy_for_a_service_is_reset_only_if_it_has_changed(proxy):
+    shared = Plain(lock=threading.Lock())
+    cart = Plain(cents=100, service=proxy(lambda: shared))
+
+    def add_fee(given):
+        given.cents += 10
+        return given.cents, given.service.lock is shared.lock
+
+    assert run_thrice(lambda given: given is cart, cart) == [True] * 3
+    assert run_thrice(add_fee, cart) == [(110, True)] * 3
+
+
 async def test_an_attrs_object_that_caches_a_collection_is_reset(service, withdraw_with_conflict):
     @attrs.define
     class Account:
@@ -138,6 +151,29 @@ def test_an_attrs_constant_with_a_filled_cache_stays_itself():
     assert refund.label.text == "refund"
 
     assert run_thrice(lambda given: given is refund, refund) == [True] * 3
+
+
+@pytest.mark.parametrize("hold", [Plain, dict])
+def test_an_attrs_object_that_caches_a_service_is_reset_only_if_it_has_changed(hold):
+    @attrs.define
+    class Tenant:
+        @cached_property
+        def services(self):
+            return hold(rates=Plain(lock=threading.Lock()))
+
+        @cached_property
+        def totals(self):
+            return Plain(cents=100)
+
+    def add_fee(given):
+        given.totals.cents += 10
+        return given.totals.cents
+
+    tenant = Tenant()
+    assert tenant.services is not tenant.totals  # fills both caches
+
+    assert run_thrice(lambda given: given is tenant, tenant) == [True] * 3
+    assert run_thrice(add_fee, tenant) == [110] * 3
 
 
 def test_a_subclass_of_an_attrs_class_keeps_the_lock_that_it_adds():

@@ -26,6 +26,7 @@ from uuid import UUID
 from bson import ObjectId
 
 from saferetry._base.clock import DATE_TYPES
+from saferetry._values.copying import may_drop_cache
 from saferetry._values.objects import (
     CONTAINERS,
     dict_of,
@@ -120,6 +121,9 @@ class ChangeWatch:
         ]
         if all(map(self._copies.__contains__, map(id, members))):
             return members
+        kind: type = type(owner)
+        if may_drop_cache(kind):  # a cached service counts as shared, so only its identity matters
+            return [each for each in members if id(each) in self._copies]
         of_copy = _state_of(self._copies[id(owner)]) if id(owner) in self._copies else None
         shared = set(map(id, of_copy.members if of_copy else ()))
         return [each for each in members if id(each) not in shared]

@@ -8,6 +8,8 @@ therefore copied here, member by member. Any other is left to `copy.deepcopy`, w
 A dict with attributes is copied member by member even if it has rules for pickling, because those
 of `DefaultFactoryMunch` lose its factory. Its rules serve only if a member cannot be copied. So do
 the rules of an attrs class with cached properties, which leave those out.
+
+A proxy whose target cannot be copied is shared, so that the object that holds it can be copied.
 """
 
 from __future__ import annotations
@@ -83,8 +85,8 @@ class DeepCopier:
             self._refuse_uncopyable([value])
         try:
             if _has_own_rules(kind) or _forwards_copying(value):
-                return copy.deepcopy(value, self._memo)
-            if _has_fallback_rules(kind):
+                return self._copy_by_own_rules(value)
+            if may_drop_cache(kind) or is_attribute_dict(kind):
                 return self._copy_with_fallback(value)
             return self._copy_tuple(value) if issubclass(kind, tuple) else self._copy_object(value)
         except Exception:
@@ -95,19 +97,46 @@ class DeepCopier:
         if any(id(each) in self._uncopyable for each in values):
             raise copy.Error("this object has failed to be copied before")
 
+    def _copy_by_own_rules(self, value: object) -> object:
+        size = len(self._memo)
+        try:
+            return copy.deepcopy(value, self._memo)
+        except Exception:
+            if value.__class__ is type(value):  # a proxy reports the class of its target
+                raise
+        self._forget_incomplete(size)
+        return self._remember(value, value)
+
     def _copy_with_fallback(self, value: Any) -> object:
         size = len(self._memo)
         try:
             return self._copy_tuple(value) if isinstance(value, tuple) else self._copy_object(value)
         except Exception:  # noqa: BLE001 - its own rules may replace a member such as a lock
-            while len(self._memo) > size:  # these copies may be incomplete
-                self._memo.popitem()
+            self._forget_incomplete(size)
         constructor, arguments, *contents = value.__reduce_ex__(4)
         # The clone is remembered before it is filled, because its members may refer back to it.
         clone = self._remember(value, constructor(*self.copy(arguments)))
         state = map(self.copy, contents[:1])
         items = (self.copy(list(iterator or ())) for iterator in contents[1:])
-        return copy.copy(_Recipe((lambda: clone, (), *state, *items)))
+        copy.copy(_Recipe((lambda: clone, (), *state, *items)))
+        kind: type = type(value)
+        if may_drop_cache(kind):
+            self._copy_caches(value)
+        return clone
+
+    def _copy_caches(self, value: object) -> None:
+        """Put the caches that can be copied into the memo, so that changes to them are watched."""
+        for member in slots_of(value).values():
+            size = len(self._memo)
+            try:
+                self.copy(member)
+            except Exception:  # noqa: BLE001 - it is a service, such as a collection
+                self._forget_incomplete(size)
+
+    def _forget_incomplete(self, size: int) -> None:
+        """Shrink the memo to the size that it had before a copy that has failed."""
+        while len(self._memo) > size:
+            self._memo.popitem()
 
     def _copy_object(self, value: Any) -> object:
         kind: type = type(value)
@@ -174,11 +203,11 @@ def _forwards_copying(value: Any) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _has_fallback_rules(kind: type) -> bool:
-    """Return whether a class's rules may do without a member that cannot be copied."""
+def may_drop_cache(kind: type) -> bool:
+    """Return whether a class's copies do without a cached property that cannot be copied."""
     # attrs implements the cached properties of a class with slots in `__getattr__`.
     may_cache = hasattr(kind, "__attrs_attrs__") and hasattr(kind, "__getattr__")
-    return may_cache or is_attribute_dict(kind)
+    return may_cache and not _has_own_rules(kind)
 
 
 @lru_cache(maxsize=1024)
