@@ -74,7 +74,8 @@ class Budget:
     def remaining(self) -> float:
         """Return the seconds that are left, never negative."""
         share = self._share
-        if share is not None and share.units > 1:  # a bulk write has extended it
+        # A bulk write may have extended the share, or `retry_on` may have shortened it.
+        if share is not None and (share.units > 1 or not share.uses_reserve):
             return max(0.0, share.taken + share.seconds - process_clock.monotonic())
         return max(0.0, self._expires - self._clock())
 

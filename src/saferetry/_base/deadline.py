@@ -16,7 +16,7 @@ import os
 import re
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from pymongo import common
@@ -69,6 +69,14 @@ class ShareSource(Protocol):
             earlier: what the same call has taken before.
         """
 
+    def without_reserve(self, units: int, spent: float) -> float:
+        """Return the length that a call's time would have if the poll had no reserve.
+
+        Args:
+            units: the number that the call has just taken, including earlier ones.
+            spent: the seconds since the call began.
+        """
+
     def count_as_ended(self, share: Share) -> None:
         """Note that the call with this share has just ended, in whatever way."""
 
@@ -84,6 +92,11 @@ class Share:
     units: int
     taken: float
     seconds: float
+    uses_reserve: bool = field(default=True, init=False)
+    _own_seconds: float = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._own_seconds = self.source.without_reserve(self.units, 0.0)
 
     @classmethod
     def take(cls, source: ShareSource | None, units: int) -> Share | None:
@@ -96,7 +109,16 @@ class Share:
         """Cover this many units. Work that is repeated gets no more time than it had."""
         if units > self.units and (seconds := self.source.take(units, self)) is not None:
             self.units = units
-            self.seconds = max(self.seconds, clock.monotonic() - self.taken + seconds)
+            spent = clock.monotonic() - self.taken
+            self.seconds = max(self.seconds, spent + seconds)
+            self._own_seconds = max(self._own_seconds, self.source.without_reserve(units, spent))
+            if not self.uses_reserve:
+                self.give_up_reserve()
+
+    def give_up_reserve(self) -> None:
+        """Last no longer than if the poll had no reserve."""
+        self.uses_reserve = False
+        self.seconds = min(self.seconds, self._own_seconds)
 
 
 class Deadline(AbstractContextManager[None]):
@@ -169,6 +191,14 @@ class Deadline(AbstractContextManager[None]):
             self._share.grow_to(units)
             self._set_expiry()
 
+    def give_up_reserve(self) -> None:
+        """Shorten poll shares to what they would be without the poll's reserve."""
+        if self._outer is not None:
+            self._outer.give_up_reserve()
+        if self._share is not None:
+            self._share.give_up_reserve()
+            self._set_expiry()
+
     def stop_work(self) -> str:
         """Make the deadline final, and return the message for the error."""
         earliest = self._earliest()
@@ -176,10 +206,14 @@ class Deadline(AbstractContextManager[None]):
         share = earliest._share
         if share is None or earliest._seconds <= share.seconds:
             return f"saferetry: {earliest._explanation}"
+        reserve = (
+            "including what earlier calls had left of its reserve"
+            if share.uses_reserve
+            else "because retry_on does not use its reserve"
+        )
         return (
             f"saferetry: {share.source.explanation} (the call had {share.seconds:.3g} s for "
-            f"{share.units} of the poll's messages or operations, including what earlier calls "
-            "had left of its reserve)"
+            f"{share.units} of the poll's messages or operations, {reserve})"
         )
 
     def explain(self, exc: PyMongoError) -> None:
@@ -237,6 +271,12 @@ def cleanup_time() -> AbstractContextManager[None]:
     if deadline is None:
         return nullcontext()
     return Deadline(time_left() + deadline.cleanup_seconds, reserves_cleanup=False)
+
+
+def give_up_reserve() -> None:
+    """Keep a call that `retry_on` repeats from using up the time of its poll's other messages."""
+    if (deadline := active_deadline()) is not None:
+        deadline.give_up_reserve()
 
 
 def check_deadline() -> None:

@@ -17,7 +17,7 @@ from pymongo.errors import OperationFailure, PyMongoError
 
 from saferetry import events
 from saferetry._base import clock
-from saferetry._base.deadline import check_deadline, time_left
+from saferetry._base.deadline import check_deadline, give_up_reserve, time_left
 from saferetry._base.error_codes import (
     TRANSACTION_LIMITS,
     Code,
@@ -239,6 +239,7 @@ class Executor:
                 callers_error=self._callers_error,
             )
             if verdict is Verdict.RETRY:
+                give_up_reserve()
                 self._retried_error = exc
                 self._report_retry(exc)
                 yield self._backoff()

@@ -16,6 +16,7 @@ from saferetry._base.blame import UnusableValueError
 from saferetry._base.deadline import (
     DeadlineExceededError,
     check_deadline,
+    give_up_reserve,
     sleep_or_expire,
     time_left,
 )
@@ -123,6 +124,7 @@ def _look_up_or_call(
                 callers_error=callers_error,
             )
             if verdict is Verdict.RETRY:
+                give_up_reserve()
                 yield from _report("again", identity, store, exc, attempt=attempt, started=started)
                 yield from sleep_or_expire(backoff.TRANSACTION.after(attempt))
                 continue

@@ -1,8 +1,10 @@
 """The calls of a poll share a reserve: its properties, on the driven clock."""
 
+import asyncio
 import heapq
+import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from contextvars import copy_context
 
 import pytest
@@ -11,9 +13,11 @@ from hypothesis import strategies as st
 from pymongo.errors import AutoReconnect
 
 from saferetry import MongoClient, Settings
-from saferetry._base.deadline import active_deadline, time_left
+from saferetry._base.deadline import active_deadline, give_up_reserve, time_left
 from saferetry._retry.deadlines.call_deadline import deadline_for
 from saferetry.kafka import PollBudget
+from tests.support.driving import done
+from tests.support.handlers import HandlerError
 
 INTERVAL = 300  # seconds, as are the next four
 USABLE = 270
@@ -58,6 +62,13 @@ class Call:
 
     def _begin(self, units):
         self._deadline.__enter__()
+        return self._grow(units)
+
+    def seconds_without_reserve(self, units):
+        self._context.run(give_up_reserve)
+        return self._context.run(self._grow, units)
+
+    def _grow(self, units):
         active_deadline().allow_for(units)
         return time_left() + active_deadline().cleanup_seconds
 
@@ -195,6 +206,79 @@ def test_threads_of_a_pool_or_of_other_consumers_add_no_reserve(driven_clock, co
             own = threads[number % 4 if consumers == 1 else 0]
             own.submit(loop.work, [STUCK]).result()
     assert driven_clock.now - began == pytest.approx(USABLE)
+
+
+async def in_new_task(function, *arguments):
+    async def call():
+        return function(*arguments)
+
+    return await asyncio.create_task(call())
+
+
+@pytest.mark.parametrize("has_task_for_each", [False, True])
+@pytest.mark.parametrize("quick", [0, 10])
+async def test_other_tasks_add_no_reserve(driven_clock, has_task_for_each, quick):
+    loop = Loop(driven_clock, "settings", 20)
+    began = driven_clock.now
+    for step in [(1, 0.1, False)] * quick + [STUCK] * (20 - quick):
+        await in_new_task(loop.work, [QUICK] * 20)
+        if has_task_for_each:
+            await in_new_task(loop.work, [step])
+        else:
+            loop.work([step])
+    assert driven_clock.now - began == pytest.approx(USABLE)
+
+
+@pytest.mark.parametrize("tasks", [1, 5])
+async def test_slow_calls_in_tasks_of_their_own_keep_their_shares_after_an_election(
+    driven_clock, tasks
+):
+    loop = Loop(driven_clock, "settings", 500)
+    slow = [0.485] * 700  # just within a share without its clean-up, for more than an interval
+    for seconds in [*slow, ELECTION, *slow]:
+        calls = [await in_new_task(loop.begin) for _ in range(tasks)]
+        driven_clock.advance(seconds)
+        for call in calls:
+            assert call.seconds >= max(seconds, 0.54)
+            call.end()
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("has_block", [False, True])
+async def test_retry_on_ends_with_the_share_and_without_on_failure(
+    driven_clock, service, is_nested, has_block
+):
+    @service.api.function
+    async def never(failure):
+        pytest.fail("a deadline is not for on_failure")
+
+    @service.once(retry_on=HandlerError, on_failure=never, timeout=100)
+    async def fail(key):
+        raise HandlerError
+
+    @service.once()
+    async def enclose(key):
+        await done(fail(key))
+
+    driven_clock.now = time.monotonic() + INTERVAL  # the driver must not find its timeouts expired
+    budget = PollBudget(INTERVAL * 1000, 27)
+    budget.start(27)
+    began = driven_clock.now
+    with (
+        pytest.raises(AutoReconnect if is_nested else HandlerError),
+        budget() if has_block else nullcontext(),
+    ):
+        await done((enclose if is_nested else fail)("k"))
+    assert 9 < driven_clock.now - began <= 10
+
+
+@each_source
+def test_call_without_the_reserve_still_gets_a_share_for_each_operation(driven_clock, source):
+    loop = Loop(driven_clock, source, 27)
+    loop.poll(27)
+    call = loop.begin(2)
+    assert call.seconds_without_reserve(2) == pytest.approx(20)
+    assert call.seconds_without_reserve(5) == pytest.approx(50)
 
 
 def test_short_call_beside_a_long_one_does_not_hide_its_loan(driven_clock):

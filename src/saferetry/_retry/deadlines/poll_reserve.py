@@ -2,10 +2,10 @@
 
 A call that outlasts the time kept for it borrows the rest from the reserve. That loan counts
 against every later call that may belong to the same poll. Two facts prove that a poll has come in
-between: an interval has passed, or the thread has since worked on as many messages as a poll has.
+between: an interval has passed, or the caller has since worked on as many messages as a poll has.
 
-All threads share the loans, because a loop may hand each message to another thread. Each thread
-counts its own messages, because each may also have a consumer of its own.
+All threads and tasks share the loans, because a loop may hand each message to another one. Each
+counts only its own messages, because the others may serve another consumer, or web requests.
 """
 
 from __future__ import annotations
@@ -14,26 +14,35 @@ import math
 import threading
 from bisect import bisect_right
 from collections import deque
+from weakref import WeakKeyDictionary
 
 from saferetry._base import clock
+from saferetry._base.steps import current_task
 
 
 class RecentUnits(threading.local):
-    """The times at which one thread began its latest units of work, up to a full poll of them."""
+    """The times at which each thread or task began its latest units of work, up to a full poll."""
 
     def __init__(self, interval: float, records: int) -> None:
         self._interval = interval
         self._records = records
-        self._times: deque[float] = deque(maxlen=records)
+        self._of_thread: deque[float] = deque(maxlen=records)
+        self._of_tasks: WeakKeyDictionary[object, deque[float]] = WeakKeyDictionary()
 
     def add(self, units: int, began: float) -> float:
         """Count a call's units, and return the earliest time at which their poll can have begun."""
-        times = self._times
+        times = self._times_of_caller()
         earliest = began - self._interval
         while times and times[0] < earliest:
             times.popleft()
         times += [began] * units
         return min(times[0], began) if len(times) == self._records else earliest
+
+    def _times_of_caller(self) -> deque[float]:
+        task = current_task()
+        if task is None:
+            return self._of_thread
+        return self._of_tasks.setdefault(task, deque(maxlen=self._records))
 
 
 class Loans:

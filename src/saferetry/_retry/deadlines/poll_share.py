@@ -24,6 +24,7 @@ from saferetry.errors import ConfigurationError
 from saferetry.settings import Settings
 
 _SMALLEST_PART = 0.1  # of its shares, with which a bulk write or batch is still begun
+_ORDINARY_PART = 0.9  # of its shares, within which a call ends if it leaves time for a clean-up
 
 
 def _even_shares(seconds: float, units: int, *, among: int) -> float:
@@ -81,6 +82,8 @@ class PollSettings(_PollShares):
         self._losses = _Losses()
         self._recent_units = RecentUnits(self.interval, self.records)
         self._loans = Loans(self.interval)
+        self._ordinary_loan = _ORDINARY_PART * self.seconds_for(1) - self.kept  # for each unit
+        self._excess = Loans(self.interval)  # the part of each loan beyond that
         self._share_exceeded_at = -math.inf
 
     def take(self, units: int, earlier: Share | None = None) -> float:
@@ -93,7 +96,7 @@ class PollSettings(_PollShares):
         polled_at = self._recent_units.add(new_units, began)
         seconds = self.kept * min(units, self.records) + self.reserve
         if self._loans.latest > polled_at:
-            seconds -= min(self._loans.between(polled_at, began), self.reserve)
+            seconds -= self._borrowed_before(units, polled_at, began)
             if self._share_exceeded_at <= polled_at:  # even shares then fit, whatever was borrowed
                 seconds = max(seconds, self.seconds_for(units))
         if units > 1 and now < self._losses.began + self.interval:
@@ -103,12 +106,17 @@ class PollSettings(_PollShares):
             seconds = min(seconds, left) if is_worth_sending else 0.0
         return seconds - (now - began)
 
+    def without_reserve(self, units: int, spent: float) -> float:  # noqa: ARG002 - the protocol's
+        """Return the even shares of these units."""
+        return self.seconds_for(units)
+
     def count_as_ended(self, share: Share) -> None:
         """Deduct from the reserve what a call has taken beyond the time that was kept for it."""
         now = clock.monotonic()
         borrowed = now - share.taken - self.kept * share.units
         if borrowed > 0:
             self._loans.add(borrowed, share.taken)
+            self._excess.add(borrowed - self._ordinary_loan * share.units, share.taken)
             if now - share.taken > self.seconds_for(share.units):
                 self._share_exceeded_at = now
 
@@ -121,6 +129,16 @@ class PollSettings(_PollShares):
         now = clock.monotonic()
         losses.seconds += now - max(share.taken, losses.counted_until)
         losses.counted_until = now
+
+    def _borrowed_before(self, units: int, polled_at: float, began: float) -> float:
+        """Return the most that the earlier calls of a call's poll can have taken from the reserve.
+
+        If each message has a task of its own, the time since `polled_at` can span several polls.
+        Ordinary loans therefore count only for as many messages as one poll has.
+        """
+        ordinary = self._ordinary_loan * max(0, self.records - units)
+        in_one_poll = ordinary + self._excess.between(polled_at, began)
+        return min(self._loans.between(polled_at, began), in_one_poll, self.reserve)
 
 
 class CurrentPoll(_PollShares):
@@ -178,6 +196,14 @@ class CurrentPoll(_PollShares):
                 return self._share_of_rest(units, elapsed, self._kept_for_pending)
             # No poll came in time, so the loop may have ended. Its thread must remain usable.
             return self.seconds_for(units) if had_pending else None
+
+    def without_reserve(self, units: int, spent: float) -> float:
+        """Return even shares, or more if that leaves each later message its slowest attempt."""
+        with self._lock:
+            elapsed = math.inf if self._polled_at is None else self._clock() - self._polled_at
+            if elapsed > self.interval:
+                return math.inf  # no poll is under way whose messages would need the time
+            return spent + self._share_of_rest(units, elapsed, self._slowest_attempt)
 
     def count_as_lost(self, share: Share) -> None:
         """Do nothing, because all time since the poll is counted anyway."""
