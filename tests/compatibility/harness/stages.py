@@ -20,8 +20,9 @@ import importlib
 import io
 import json
 import math
-from contextlib import redirect_stdout, suppress
+from contextlib import nullcontext, redirect_stdout
 from types import SimpleNamespace
+from unittest import mock
 
 import saferetry
 from tests.compatibility import command_line, outbox_0_3, reports_0_4, stages_0_3
@@ -55,7 +56,6 @@ def begin(version, uri, kafka):
         # The oldest stage comes last, or its outbox could become overdue while the others run.
         for leave_work in reversed(release.hooks("leave_work")):
             leave_work(client[DATABASE], SimpleNamespace(address=kafka), uri)
-        _let_nothing_become_overdue()
         reports = run_commands(release, uri, kafka)
     print(json.dumps({"results": results, "reports": reports}))
 
@@ -66,7 +66,6 @@ def finish(version, uri, kafka):
     with saferetry.MongoClient(uri) as client:
         release.connect(client)
         results, executed = _make_calls(release, uri)
-        _let_nothing_become_overdue()
         reports = run_commands(release, uri, kafka)
         # The oldest stage must come last, because it waits until every app's outbox is empty.
         for finish_work in reversed(release.hooks("finish_work")):
@@ -80,13 +79,17 @@ def run_commands(release, uri, kafka):
     commands = {}
     for commands_of_stage in release.hooks("commands"):
         commands |= commands_of_stage(uri, kafka)
-    return [{"name": name, **reports_0_4.run(arguments)} for name, arguments in commands.items()]
+    with _nothing_overdue():
+        return [{"name": name, **reports_0_4.run(arguments)} for name, arguments in commands.items()]
 
 
-def _let_nothing_become_overdue():
-    """Keep the reports of this process from depending on how long the stages have taken."""
-    with suppress(ImportError):  # releases before 0.5 have no such module
-        importlib.import_module("saferetry._health.problems")._OVERDUE = math.inf
+def _nothing_overdue():
+    """Return a context in which reports do not depend on how long ago the documents were stored."""
+    try:
+        problems = importlib.import_module("saferetry._health.problems")
+    except ImportError:  # releases before 0.5 have no such module
+        return nullcontext()
+    return mock.patch.object(problems, "_OVERDUE", math.inf)
 
 
 def _make_calls(release, uri):

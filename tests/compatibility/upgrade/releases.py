@@ -20,6 +20,7 @@ COMMITS = {
     "0.4": "252ef23",
     "0.5": "c6bab7b",
     "0.6": "40d0c78",
+    "0.7": "82b8c93",
 }
 
 uses_deprecated_api = pytest.mark.filterwarnings("ignore:.*docs/upgrading.md")
