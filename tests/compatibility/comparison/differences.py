@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 _ABSENT = "(not observed)"
+UNCHANGED = object()
 
 
 @dataclass(frozen=True)
@@ -26,18 +27,18 @@ class Intended:
         changelog: Words of its entry, in the section of a later release than the compared one.
         section: The section of the corpus in which it shows.
         cases: A regular expression for the rest of the name of each case that it changes.
-        now: Takes a difference and all observations of the candidate, and returns whether the new
-            behaviour is the announced one. It keeps the entry from excusing another change.
+        now: Takes a difference and all observations of the candidate, and returns the new
+            observation, or `UNCHANGED` if the correction does not affect it. No other is excused.
     """
 
     changelog: str
     section: str
     cases: str
-    now: Callable[[Difference, dict], bool]
+    now: Callable[[Difference, dict], object]
 
     def explains(self, difference, candidate):
         is_covered = re.fullmatch(f"{self.section} / (?:{self.cases})", difference.case)
-        return bool(is_covered and self.now(difference, candidate))
+        return bool(is_covered) and difference.candidate == self.now(difference, candidate)
 
     def is_announced(self, changelog, release):
         """Return whether the changelog has the words above the section of this release."""

@@ -1,80 +1,79 @@
-"""The corrections by which the working tree may differ from each release."""
+"""The corrections by which the working tree may differ from each release.
 
-import json
-import re
+Each function here returns the one observation that a correction leads to; see `Intended.now`.
+"""
 
-from tests.compatibility.comparison.differences import Intended
-
-
-def becomes(aspects, pattern):
-    """The new observation is text that matches the pattern. Other values are matched as JSON."""
-
-    def check(difference, candidate):
-        new = difference.candidate
-        text = new if isinstance(new, str) else json.dumps(new)
-        return re.fullmatch(aspects, difference.aspect) and re.fullmatch(pattern, text)
-
-    return check
+from tests.compatibility.comparison.differences import UNCHANGED, Intended
 
 
-def either(*checks):
-    return lambda difference, candidate: any(check(difference, candidate) for check in checks)
+def becomes(aspect, observation):
+    return lambda difference, candidate: observation if difference.aspect == aspect else UNCHANGED
 
 
-def equals_case(last_row):
-    """The case now has the observation of the one that differs from it only in its last row."""
-
-    def check(difference, candidate):
-        other = f"{difference.case.rpartition(' / ')[0]} / {last_row}"
-        return difference.candidate == candidate[other].get(difference.aspect)
-
-    return check
-
-
-# The handler gets what it would without the disturbance, and the caller keeps its constants.
-is_undisturbed = either(
-    equals_case("undisturbed"), becomes("left to the caller", r'\[("[^"]*<the \w+>\)"(, )?)+\]')
-)
+def as_undisturbed(difference, candidate):
+    """The handler gets what it would without the disturbance, and the caller keeps its constants."""
+    undisturbed = _sibling(difference, candidate, "undisturbed")
+    if difference.aspect == "left to the caller":
+        return undisturbed["received"] * len(difference.released)
+    return (
+        undisturbed[difference.aspect] if difference.aspect in ("received", "stored") else UNCHANGED
+    )
 
 
-def is_handled(payload):
-    """The payload arrives with this description, and the calls end as they do for a plain dict."""
+def handled_as(payload):
+    """All happens as for a plain dict, but the payload has this description."""
 
-    def check(difference, candidate):
-        if difference.aspect in ("outcomes", "failures"):
-            *way, _, disturbance = difference.case.split(" / ")
-            plain = candidate[" / ".join([*way, "dict", disturbance])]
-            return difference.candidate == plain[difference.aspect]
-        return {re.sub(r"^\d: ", "", each) for each in difference.candidate} == {payload}
+    def expect(difference, candidate):
+        disturbance = difference.case.split(" / ")[-1]
+        (plain,) = _sibling(difference, candidate, "dict", "undisturbed")["received"]
+        observed = _sibling(difference, candidate, "dict", disturbance)[difference.aspect]
+        return [each.replace(plain, payload) for each in observed]
 
-    return check
+    return expect
 
 
-def is_refused(difference, candidate):
+def refused_retry(difference, candidate):
     """The guard refuses the retry, so the write is applied once, or never if it did not arrive."""
-    if difference.aspect == "stored" and difference.case.endswith("lost request"):
-        return difference.candidate == candidate["client / sync / find / no fault"]["stored"]
+    if difference.aspect == "outcomes":
+        return ["raises AutoReconnect", "raises RetryRefusedError"]
+    if difference.aspect != "stored":
+        return UNCHANGED
+    if difference.case.endswith("lost request"):
+        return _sibling(difference, candidate, "find", "no fault")["stored"]
+    return _sibling(difference, candidate, "no fault")["stored"]
+
+
+def allowed_retry(difference, candidate):
+    """The write is applied once, and its retries go like those of the same write without a pipeline."""
     if difference.aspect == "stored":
-        return equals_case("no fault")(difference, candidate)
-    return difference.candidate == ["raises AutoReconnect", "raises RetryRefusedError"]
+        return _sibling(difference, candidate, "no fault")["stored"]
+    fault = difference.case.split(" / ")[-1]
+    observed = _sibling(difference, candidate, "increment many out of the filter", fault)[
+        difference.aspect
+    ]
+    return observed if difference.aspect == "outcomes" else observed["cost"]
 
 
-def gains_keys(difference, candidate):
-    """The handler gets the decoder's own dict, which has all the keys that it got before."""
-    as_plain_dict = re.sub(r"^AttributeDict\(", "dict(", difference.candidate)
-    return _is_dict_within(difference.released, as_plain_dict)
+def decoders_own_dict(difference, candidate):
+    """Where the handler got a dict, it gets the one that it would with the annotation `dict`."""
+    *_, decoder, message = difference.case.split(" / ")
+    if not difference.released.startswith("dict("):
+        return UNCHANGED
+    return _sibling(difference, candidate, "dict", decoder, message)["received"]
 
 
-def is_validated_like_json(difference, candidate):
-    """The handler gets what it would without a decoder, apart from further keys of a dict."""
+def validated_like_json(difference, candidate):
+    """The outcome is the model or the error that it is without a decoder. A `TypedDict` stays as it was."""
     *_, annotation, _decoder, message = difference.case.split(" / ")
     without_decoder = f"decoding / called with a message / sync / {annotation} / no decoder"
     expected = candidate[f"{without_decoder} / {message}"]["received"]
-    return expected == difference.candidate or _is_dict_within(expected, difference.candidate)
+    return UNCHANGED if expected.startswith("dict(") else expected
 
 
-def _is_dict_within(smaller, larger):
-    return smaller.startswith("dict(") and larger.startswith(smaller.removesuffix(")"))
+def _sibling(difference, candidate, *last_rows):
+    """Return the observations of the case that differs from this one only in its last rows."""
+    rows = difference.case.split(" / ")
+    return candidate[" / ".join([*rows[: -len(last_rows)], *last_rows])]
 
 
 _DISTURBED = "(rerun|bad neighbour) of a"
@@ -83,19 +82,19 @@ _SINCE_0_6 = [
         "A rerun now gets a copy only of what has changed",
         "calls",
         f".* / (constant|sentinel)[^/]* / {_DISTURBED} .*",
-        is_undisturbed,
+        as_undisturbed,
     ),
     Intended(
         "A payload whose `__getattr__` reads from a dict raised",
         "calls",
         ".* / dict with attributes / .*",
-        is_handled("AttributeDict('cents': 30)"),
+        handled_as("AttributeDict('cents': 30)"),
     ),
     Intended(
         "A dict that creates missing attributes",
         "calls",
         ".* / growing dict / .*",
-        is_handled("GrowingDict('cents': 30)"),
+        handled_as("GrowingDict('cents': 30)"),
     ),
 ]
 INTENDED = {
@@ -105,25 +104,25 @@ INTENDED = {
             "A rerun could store a wrong value",
             "calls",
             f"(confluent-kafka|kafka-python|aiokafka) .* / {_DISTURBED} modifier",
-            equals_case("undisturbed"),
+            as_undisturbed,
         ),
         Intended(
             "A Protobuf `Struct` as an argument or a payload raised",
             "calls",
             ".* / Protobuf Struct / .*",
-            is_handled('Struct({"cents": 30.0})'),
+            handled_as('Struct({"cents": 30.0})'),
         ),
         Intended(
             "Release 0.5 dropped the undeclared keys",
             "decoding",
             ".* / (model or .*TypedDict|TypedDict or dataclass) / .*",
-            gains_keys,
+            decoders_own_dict,
         ),
         Intended(
             "The guard refuses three more retries",
             "client",
             ".* / (increment many within the filter|push a new document to many) / .*",
-            is_refused,
+            refused_retry,
         ),
     ],
     "0.6": [
@@ -132,23 +131,34 @@ INTENDED = {
             "Release 0.6 could pass a dict instead of your model",
             "decoding",
             ".* / (.*TypedDict.*|constrained list) / .*",
-            is_validated_like_json,
+            validated_like_json,
+        ),
+        Intended(
+            "Release 0.6 could pass a dict instead of your model",
+            "decoding",
+            ".* / model in a generic TypedDict / (json.loads|dicts with attributes) / wrapped order",
+            becomes("received", "dict('data': Order(id='7', cents=30))"),
         ),
         Intended(
             "The guard refused a harmless retry of a pipeline",
             "client",
             ".* / pipeline that adds and leaves the filter / .*",
-            either(
-                equals_case("no fault"),
-                becomes("outcomes", r".*returns [^,]*, [^,]*"),
-                becomes("commands|documents examined", r"\d\d?"),  # those of the retries
-            ),
+            allowed_retry,
         ),
         Intended(
             "A client's constructor could deadlock",
             "programs",
             "log_handler_with_lazy_client",
-            becomes("prints", r'\["logged: 1"\]'),
+            becomes("prints", ["logged: 1"]),
         ),
+    ],
+    "0.7": [
+        Intended(
+            "Release 0.7 could apply a handler's change to an argument twice",
+            "calls",
+            f".* / {payload} / {_DISTURBED} modifier",
+            as_undisturbed,
+        )
+        for payload in ("proxy in a plain class", "cached service in attrs")
     ],
 }

@@ -50,6 +50,27 @@ def test_an_entry_excuses_only_its_own_cases_and_outcome():
     assert stale(others, [BOOKED], {}) == [BOOKED]
 
 
+@pytest.mark.parametrize(
+    ("from_json", "received", "is_excused"),
+    [
+        ("Order(id='7')", "Order(id='7')", True),
+        ("Order(id='7')", "raises ValidationError", False),
+        ("dict('id': '7')", "dict('id': '7')", False),
+        ("dict('id': '7')", "dict('id': '7', 'reason': None)", False),
+    ],
+)
+def test_validation_excuses_no_change_to_a_typed_dict(from_json, received, is_excused):
+    case = "decoding / called with a message / sync / model or TypedDict / {} / order"
+    found = [
+        Difference(
+            case.format("json.loads"), "received", "dict('id': '7', 'reason': 'fraud')", received
+        )
+    ]
+    candidate = {case.format("no decoder"): {"received": from_json}}
+
+    assert unexplained(found, INTENDED["0.6"], candidate) == ([] if is_excused else found)
+
+
 def test_an_entry_is_announced_only_by_a_later_release():
     assert BOOKED.is_announced(CHANGELOG, "0.5")
     assert not BOOKED.is_announced(CHANGELOG, "0.6")

@@ -7,9 +7,11 @@ from datetime import date
 from decimal import Decimal
 from uuid import UUID
 
+import attrs
 from bson import ObjectId
 from google.protobuf import json_format
 from google.protobuf.message import Message as Protobuf
+from werkzeug.local import LocalProxy
 
 _SIMPLE = (str, bytes, int, float, type(None), Decimal, UUID, date, enum.Enum)
 _constants = {}
@@ -32,6 +34,8 @@ def cost(count, *, factor=1.0, slack=0):
 def describe(value, parents=()):
     """Return a value's classes and contents as text. It asks the value for no attribute."""
     kind = type(value)
+    if kind is LocalProxy:  # a rerun may get the target instead
+        return describe(value._get_current_object(), parents)
     if id(value) in _constants:
         return f"<the {_constants[id(value)][0]}>"
     if id(value) in parents:
@@ -55,6 +59,9 @@ def describe(value, parents=()):
 
 def _attributes(value):
     kind = type(value)
+    if attrs.has(kind):  # its other slots are caches, which a copy may lack
+        yield from attrs.asdict(value, recurse=False).items()
+        return
     if kind.__dictoffset__:
         yield from object.__getattribute__(value, "__dict__").items()
     for name in vars(kind).get("__slots__", ()):

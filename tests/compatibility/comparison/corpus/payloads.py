@@ -3,14 +3,19 @@
 import dataclasses
 import enum
 import threading
+from collections import deque
 from collections.abc import Callable
 from datetime import UTC, datetime
 from decimal import Decimal
+from functools import cached_property
 from typing import Any, NamedTuple
 
+import attrs
+import msgspec
 import pydantic
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.struct_pb2 import Struct
+from werkzeug.local import LocalProxy
 
 from tests.compatibility.comparison.corpus.observations import constant
 
@@ -43,6 +48,19 @@ class Data:
 class Model(pydantic.BaseModel):
     cents: int
     part: Any = None
+
+
+@attrs.define
+class Defined:
+    cents: int
+
+    @cached_property
+    def service(self):
+        return SERVICE
+
+
+class Packed(msgspec.Struct):
+    cents: int
 
 
 class Pair(NamedTuple):
@@ -97,6 +115,21 @@ def add_a_second(payload):
     payload.seconds += 1
 
 
+def add_to_set(amounts):
+    amounts.add(len(amounts))
+
+
+def make_with_cached_service():
+    defined = Defined(30)
+    assert defined.service is SERVICE
+    return defined
+
+
+def make_proxy():
+    target = Plain(30)
+    return LocalProxy(lambda: target)
+
+
 def make_struct():
     struct = Struct()
     struct["cents"] = 30
@@ -129,6 +162,11 @@ def holding(holder, change_holder, part):
     return Payload(lambda: holder(cents=30, part=part.make()), change)
 
 
+def inside_plain_class(make, change):
+    """Return the row for an object of which a handler modifies only a part."""
+    return holding(Plain, lambda holder: None, Payload(make, change))
+
+
 # These are tried alone, and inside each of the holders.
 PARTS = {
     "plain class": Payload(lambda: Plain(30), add_to_attribute),
@@ -149,6 +187,9 @@ SIMPLE_PAYLOADS = {
     "dataclass": Payload(lambda: Data(30), add_to_attribute),
     "model": Payload(lambda: Model(cents=30), add_to_attribute),
     "class with slots": Payload(lambda: Slotted(30), add_to_attribute),
+    "set": Payload(lambda: {30}, add_to_set),
+    "attrs": Payload(lambda: Defined(30), add_to_attribute),
+    "msgspec": Payload(lambda: Packed(30), add_to_attribute),
     "Protobuf Struct": Payload(make_struct, add_to_item),
     "dict with attributes": Payload(lambda: AttributeDict(cents=30), add_to_item),
     "growing dict": Payload(lambda: GrowingDict(cents=30), add_to_item),
@@ -159,6 +200,9 @@ SIMPLE_PAYLOADS = {
 }
 PAYLOADS = {
     **SIMPLE_PAYLOADS,
+    "deque in a plain class": inside_plain_class(lambda: deque([30]), lambda part: part.append(1)),
+    "proxy in a plain class": inside_plain_class(make_proxy, add_to_attribute),
+    "cached service in attrs": Payload(make_with_cached_service, add_to_attribute),
     **{
         f"{name} in a {holder}": holding(*HOLDERS[holder], part)
         for name, part in PARTS.items()
