@@ -9,7 +9,9 @@ from dataclasses import dataclass, field
 
 import pymongo
 from pymongo import ReadPreference
+from pymongo.asynchronous import client_session as async_sessions
 from pymongo.errors import ConnectionFailure
+from pymongo.synchronous import client_session as sync_sessions
 
 import saferetry
 from tests.never_worse.connections import CONNECTIONS
@@ -127,11 +129,17 @@ class Run:
         client_class = library.AsyncMongoClient if self._api.is_async else library.MongoClient
         return client_class(connection.uri(self.proxy.port), **options)
 
+    def _new_session(self, client):
+        if self._connection.session is None:
+            return None
+        sessions = async_sessions if self._api.is_async else sync_sessions
+        options = sessions.TransactionOptions(**self._connection.session)
+        return client.start_session(default_transaction_options=options)
+
     def _new_call(self, client):
         database = client[self._site.accounts.database.name]
         operation = OPERATIONS[self._cell.operation]
-        options = self._connection.session
-        session = None if options is None else client.start_session(**options)
+        session = self._new_session(client)
 
         async def work(key):
             return repr(await operation.run(database[COLLECTION], self._own, session))

@@ -20,7 +20,6 @@ from bson.codec_options import TypeDecoder, TypeRegistry
 from bson.decimal128 import Decimal128
 from bson.raw_bson import RawBSONDocument
 from bson.son import SON
-from pymongo.client_session import TransactionOptions
 from pymongo.server_api import ServerApi
 
 from saferetry.kafka import Budget, PollBudget
@@ -60,7 +59,7 @@ class Connection:
         settings: saferetry's settings.
         uri: Returns the connection string for a port.
         block: Returns the context of each call.
-        session: The options of the session that each call gets, or None for no session.
+        session: The transaction options of the session that each call gets, or None for none.
         logs_in: Whether the client authenticates.
         resends: Whether saferetry promises to resend a write outside a handler.
     """
@@ -87,8 +86,7 @@ CONNECTIONS = {
         {"serverSelectionTimeoutMS": SHORT_MS, "connectTimeoutMS": SHORT_MS}
     ),
     "session": Connection(
-        {"serverSelectionTimeoutMS": SHORT_MS},
-        session={"default_transaction_options": TransactionOptions(max_commit_time_ms=LONG_MS)},
+        {"serverSelectionTimeoutMS": SHORT_MS}, session={"max_commit_time_ms": LONG_MS}
     ),
     "session and timeoutMS": Connection({"timeoutMS": LONG_MS}, session={}),
     # The driver's other options.
