@@ -8,6 +8,7 @@ from functools import cached_property
 import attrs
 import celery.local
 import pydantic
+import pymongo
 import pytest
 from werkzeug.local import LocalProxy
 
@@ -153,27 +154,34 @@ def test_an_attrs_constant_with_a_filled_cache_stays_itself():
     assert run_thrice(lambda given: given is refund, refund) == [True] * 3
 
 
-@pytest.mark.parametrize("hold", [Plain, dict])
-def test_an_attrs_object_that_caches_a_service_is_reset_only_if_it_has_changed(hold):
+def test_an_attrs_constant_that_caches_a_collection_stays_itself():
     @attrs.define
     class Tenant:
         @cached_property
-        def services(self):
-            return hold(rates=Plain(lock=threading.Lock()))
+        def orders(self):
+            return client.shop.orders
 
+    with pymongo.MongoClient(connect=False) as client:
+        tenant = Tenant()
+        assert tenant.orders.name == "orders"
+        assert run_thrice(lambda given: given is tenant, tenant) == [True] * 3
+
+
+@pytest.mark.parametrize("hold", [Plain, User])
+def test_data_that_an_attrs_object_caches_together_with_a_service_is_reset(hold):
+    @attrs.define
+    class Work:
         @cached_property
-        def totals(self):
-            return Plain(cents=100)
+        def buffer(self):
+            return Plain(lock=threading.Lock(), lines=[])
 
     def add_fee(given):
-        given.totals.cents += 10
-        return given.totals.cents
+        given.role.buffer.lines.append("fee")
+        return list(given.role.buffer.lines)
 
-    tenant = Tenant()
-    assert tenant.services is not tenant.totals  # fills both caches
-
-    assert run_thrice(lambda given: given is tenant, tenant) == [True] * 3
-    assert run_thrice(add_fee, tenant) == [110] * 3
+    work = Work()
+    assert work.buffer.lines == []
+    assert run_thrice(add_fee, hold(cents=0, role=work)) == [["fee"]] * 3
 
 
 def test_a_subclass_of_an_attrs_class_keeps_the_lock_that_it_adds():

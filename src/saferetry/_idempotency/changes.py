@@ -24,9 +24,9 @@ from typing import Any
 from uuid import UUID
 
 from bson import ObjectId
+from pymongo.common import BaseObject
 
 from saferetry._base.clock import DATE_TYPES
-from saferetry._values.copying import may_drop_cache
 from saferetry._values.objects import (
     CONTAINERS,
     dict_of,
@@ -40,8 +40,9 @@ from saferetry._values.serialization import SCALAR_TYPES
 
 _IMMUTABLE = frozenset({*DATE_TYPES, ObjectId, UUID})
 _NEVER_COPIED = (type, FunctionType, Enum)
-# A class's own rules for copying replace these, and lose nothing by it.
-_LOCKS = (type(threading.Lock()), type(threading.RLock()))
+# A class's own rules for copying replace these, and lose nothing by it: locks, and the driver's
+# clients, databases and collections.
+_WITHOUT_DATA = (type(threading.Lock()), type(threading.RLock()), BaseObject)
 
 
 @dataclass(slots=True)
@@ -92,7 +93,7 @@ class ChangeWatch:
                 if id(member) in self._copies or type(member) in CONTAINERS:
                     self._holders[id(member)].append(id(owner))
                     pending.append(member)
-                elif type(member) not in _LOCKS:
+                elif not issubclass(type(member), _WITHOUT_DATA):
                     state = None
             self._states[id(owner)] = (owner, state)
 
@@ -121,9 +122,6 @@ class ChangeWatch:
         ]
         if all(map(self._copies.__contains__, map(id, members))):
             return members
-        kind: type = type(owner)
-        if may_drop_cache(kind):  # a cached service counts as shared, so only its identity matters
-            return [each for each in members if id(each) in self._copies]
         of_copy = _state_of(self._copies[id(owner)]) if id(owner) in self._copies else None
         shared = set(map(id, of_copy.members if of_copy else ()))
         return [each for each in members if id(each) not in shared]

@@ -86,7 +86,7 @@ class DeepCopier:
         try:
             if _has_own_rules(kind) or _forwards_copying(value):
                 return self._copy_by_own_rules(value)
-            if may_drop_cache(kind) or is_attribute_dict(kind):
+            if _has_fallback_rules(kind):
                 return self._copy_with_fallback(value)
             return self._copy_tuple(value) if issubclass(kind, tuple) else self._copy_object(value)
         except Exception:
@@ -118,20 +118,7 @@ class DeepCopier:
         clone = self._remember(value, constructor(*self.copy(arguments)))
         state = map(self.copy, contents[:1])
         items = (self.copy(list(iterator or ())) for iterator in contents[1:])
-        copy.copy(_Recipe((lambda: clone, (), *state, *items)))
-        kind: type = type(value)
-        if may_drop_cache(kind):
-            self._copy_caches(value)
-        return clone
-
-    def _copy_caches(self, value: object) -> None:
-        """Put the caches that can be copied into the memo, so that changes to them are watched."""
-        for member in slots_of(value).values():
-            size = len(self._memo)
-            try:
-                self.copy(member)
-            except Exception:  # noqa: BLE001 - it is a service, such as a collection
-                self._forget_incomplete(size)
+        return copy.copy(_Recipe((lambda: clone, (), *state, *items)))
 
     def _forget_incomplete(self, size: int) -> None:
         """Shrink the memo to the size that it had before a copy that has failed."""
@@ -203,11 +190,11 @@ def _forwards_copying(value: Any) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def may_drop_cache(kind: type) -> bool:
-    """Return whether a class's copies do without a cached property that cannot be copied."""
+def _has_fallback_rules(kind: type) -> bool:
+    """Return whether a class's rules may do without a member that cannot be copied."""
     # attrs implements the cached properties of a class with slots in `__getattr__`.
     may_cache = hasattr(kind, "__attrs_attrs__") and hasattr(kind, "__getattr__")
-    return may_cache and not _has_own_rules(kind)
+    return may_cache or is_attribute_dict(kind)
 
 
 @lru_cache(maxsize=1024)
