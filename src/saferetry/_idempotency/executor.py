@@ -240,7 +240,8 @@ class Executor:
             )
             if verdict is Verdict.RETRY:
                 give_up_reserve()
-                self._retried_error = exc
+                # If the attempt itself has outlasted the call's share, the deadline is the cause.
+                self._retried_error = exc if time_left() else None
                 self._report_retry(exc)
                 yield self._backoff()
                 return

@@ -272,6 +272,18 @@ async def test_retry_on_ends_with_the_share_and_without_on_failure(
     assert 9 < driven_clock.now - began <= 10
 
 
+async def test_attempt_that_outlasts_its_share_raises_the_deadline(driven_clock, service):
+    @service.once(retry_on=HandlerError)
+    async def fail_slowly(key):
+        driven_clock.advance(11)
+        raise HandlerError
+
+    driven_clock.now = time.monotonic() + INTERVAL
+    PollBudget(INTERVAL * 1000, 27).start(27)
+    with pytest.raises(AutoReconnect, match="deadline"):
+        await done(fail_slowly("k"))
+
+
 @each_source
 def test_call_without_the_reserve_still_gets_a_share_for_each_operation(driven_clock, source):
     loop = Loop(driven_clock, source, 27)
