@@ -10,6 +10,7 @@ from typing import Any
 
 import pymongo
 import pytest
+from bson.raw_bson import RawBSONDocument
 from pymongo import InsertOne, WriteConcern
 from pymongo.errors import (
     AutoReconnect,
@@ -335,3 +336,12 @@ async def test_rejected_login_is_retried_however_long_connecting_took(store, log
     ):
         await done(orders.insert_one({}))
     assert store.log.sends("insert") == 1
+
+
+async def test_write_concern_error_of_a_raw_reply_is_retried(store: Store) -> None:
+    orders = store.orders(document_class=RawBSONDocument)
+    error = {"code": 91, "errmsg": "shutting down"}
+    labels = ["RetryableWriteError"]
+    with store.fail("findAndModify", times=1, writeConcernError=error, errorLabels=labels):
+        before = await done(orders.find_one_and_update({"_id": 0}, INCREMENT))
+    assert (before["n"], store.values()) == (0, [1, 0, 0])

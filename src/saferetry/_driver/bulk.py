@@ -460,7 +460,10 @@ def write_errors_in(reply: Document) -> list[WriteError]:
 def raise_write_concern_error(reply: Document) -> None:
     """Raise a reply's write concern error, if it has one, with the driver's type and labels."""
     if "writeConcernError" in reply:
-        helpers_shared._check_write_command_response({**reply, "writeErrors": []})
+        error = dict(reply["writeConcernError"])  # the driver cannot label a raw document
+        helpers_shared._check_write_command_response(
+            {**reply, "writeErrors": [], "writeConcernError": error}
+        )
 
 
 def _exception_for(bulk: Bulk) -> PyMongoError:

@@ -253,6 +253,10 @@ class RetryLoop(CommandObserver):
             if "writeErrors" in reply:
                 # The driver would raise only the rejection, whose cause may yet be rolled back.
                 raise_write_concern_error(reply)
+            elif "errorLabels" in reply and "lastErrorObject" in reply:
+                # With raw documents or a type decoder, the driver would raise `AttributeError`
+                # for this reply to `findAndModify`.
+                raise_write_concern_error(reply)
             return
         self._attempt.routers.clear()  # a mongos that has replied has finished
         is_in_doubt = "retriedStmtIds" in reply and self._is_order_in_doubt(reply["retriedStmtIds"])
