@@ -373,6 +373,8 @@ bench: $(VENV)/.dev
 	$(BIN)/python -m benchmarks.client --nodes 3
 	$(BIN)/python -m benchmarks.mongos
 	$(BIN)/python -m benchmarks.after_failure
+	$(BIN)/python -m benchmarks.records
+	$(BIN)/python -m benchmarks.repeated_writes
 	$(BIN)/python -m benchmarks.bytecodes
 	$(BIN)/python -m benchmarks.imports
 	$(BIN)/python -m benchmarks.scaling
