@@ -91,6 +91,11 @@ class Run:
         self._api = Api(cell.runner)
         self._own = {"cell": random_name("cell")}
 
+    @property
+    def has_met_outage(self):
+        """Whether its proxy has gone down, or never will."""
+        return self.proxy.has_gone_down or self.future.done()
+
     def start(self, threads):
         """Return once the cell has connected, so that a busy machine starts cells more slowly."""
         self.future = threads.submit(self._run_in_thread)
@@ -198,9 +203,19 @@ def run_through_election(site, waiting):
     admin = site.accounts.database.client.admin
     with ThreadPoolExecutor(CELLS_AT_ONCE) as threads:
         runs = connect_some(waiting, threads)
-        eventually(lambda: all(run.proxy.has_gone_down or run.future.done() for run in runs))
+        with suppress(AssertionError):  # one late cell must not lengthen the outage of the others
+            eventually(lambda: all(run.has_met_outage for run in runs), GATHERING)
         admin.command("replSetStepDown", int(PATIENCE), force=True)
         for run in runs:
             run.proxy.recover()
         time.sleep(OUTAGE)
         admin.command("replSetFreeze", 0, read_preference=ReadPreference.NEAREST)
+        eventually(lambda: end_outages(runs))
+
+
+def end_outages(runs):
+    """Reconnect the cells whose proxies went down late, and return whether none is still to."""
+    ended = [run for run in runs if run.has_met_outage]
+    for run in ended:
+        run.proxy.recover()
+    return len(ended) == len(runs)

@@ -8,6 +8,7 @@ A call that returns is compared with PyMongo on a healthy server. PyMongo theref
 fault only in the cells in which saferetry has raised.
 """
 
+import gc
 from dataclasses import replace
 from itertools import product
 
@@ -114,6 +115,9 @@ def must_be_applied(cell, fault, outcome):
 
 def check(site, healthy, cells, fault):
     cells = [cell for cell in cells if is_supported(cell, site)]
+    # Or a collection would scan what earlier tests have left, and stall all cells for seconds.
+    gc.collect()
+    gc.freeze()
     ours = run_cells(site, cells, fault)
     twins = {cell: replace(cell, caller="pymongo") for cell in cells if ours[cell].errors}
     pymongos = run_cells(site, twins.values(), fault)
