@@ -77,7 +77,14 @@ def _sibling(difference, candidate, *last_rows):
 
 
 _DISTURBED = "(rerun|bad neighbour) of a"
+_LOOKUP_BEFORE_EACH_REPEAT = Intended(
+    "A loop around a slow `update_many` or `delete_many` left a copy",
+    "client",
+    ".* / (.* many.*|pipeline .*) / two lost replies",
+    becomes("commands", 6),
+)
 _SINCE_0_6 = [
+    _LOOKUP_BEFORE_EACH_REPEAT,
     Intended(
         "A rerun now gets a copy only of what has changed",
         "calls",
@@ -153,12 +160,15 @@ INTENDED = {
         ),
     ],
     "0.7": [
-        Intended(
-            "Release 0.7 could apply a handler's change to an argument twice",
-            "calls",
-            f".* / {payload} / {_DISTURBED} modifier",
-            as_undisturbed,
-        )
-        for payload in ("proxy in a plain class", "cached service in attrs")
+        _LOOKUP_BEFORE_EACH_REPEAT,
+        *(
+            Intended(
+                "Release 0.7 could apply a handler's change to an argument twice",
+                "calls",
+                f".* / {payload} / {_DISTURBED} modifier",
+                as_undisturbed,
+            )
+            for payload in ("proxy in a plain class", "cached service in attrs")
+        ),
     ],
 }
