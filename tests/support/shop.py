@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -101,6 +101,9 @@ class Shop:
             try:
                 yield run
             finally:
+                # A stop between two runs has no effect, so a second run must have begun.
+                while app.stopping and not run.done():
+                    wait([run], timeout=0.01)
                 app.stop()
         run.result()
 
