@@ -42,6 +42,8 @@ def test_a_frozen_worker_fails_its_probe_and_still_prints_its_stacks(project):
     with project.worker("run", f"{module}:app", "--http", "127.0.0.1:0", **SERVERS) as worker:
         port = worker.port()
         assert get(port, "/livez")[0] == 200
+        # Python 3.14 can cut short the stack of a thread that is still importing.
+        worker.wait_until(lambda: "is not ready" in worker.log)
         (project.folder / "freeze").touch()
         worker.wait_until(lambda: "frozen" in worker.log and not is_live(port, timeout=1))
         worker.process.send_signal(signal.SIGUSR1)

@@ -26,6 +26,7 @@ from tests.support.store import Store, retry_in_caller
 SOCKET_TIMEOUT = 5_000
 ONE_ATTEMPT = (4_750, 4_750)
 NO_LIMIT = None
+OWN_LIMIT = 4_700  # differs from the injected limit, and is not meant to expire
 INCREMENT = {"$inc": {"n": 1}}
 
 
@@ -59,12 +60,15 @@ LIMITS: dict[str, tuple[tuple[int, int] | None, Callable[[Any], Any]]] = {
         lambda c: c.bulk_write([InsertOne({"_id": 12}), UpdateMany({}, INCREMENT)]),
     ),
     "create_index": (NO_LIMIT, lambda c: c.create_index("n")),
-    "explicit limit": ((77, 77), lambda c: c.find_one(max_time_ms=77)),
+    "explicit limit": ((OWN_LIMIT, OWN_LIMIT), lambda c: c.find_one(max_time_ms=OWN_LIMIT)),
     "explicit limit on a write": (
-        (77, 77),
-        lambda c: c.find_one_and_update({}, INCREMENT, maxTimeMS=77),
+        (OWN_LIMIT, OWN_LIMIT),
+        lambda c: c.find_one_and_update({}, INCREMENT, maxTimeMS=OWN_LIMIT),
     ),
-    "explicit limit on a cursor": ((77, 77), lambda c: read_all(c.find(max_time_ms=77))),
+    "explicit limit on a cursor": (
+        (OWN_LIMIT, OWN_LIMIT),
+        lambda c: read_all(c.find(max_time_ms=OWN_LIMIT)),
+    ),
 }
 
 

@@ -225,6 +225,7 @@ async def test_waiting_calls_with_one_key_do_not_run_to_their_end(service):
 
 
 @sync_only
+@pytest.mark.real_time  # the others try again for as long as a starved process holds the document
 async def test_four_processes_of_eight_threads_need_at_most_three_transactions_a_call(
     service, mongod, processes
 ):
