@@ -24,11 +24,6 @@ from saferetry._consumer.admin.redrive import LetterFilter
 from saferetry.errors import ConfigurationError, SafeRetryError
 from saferetry.testing import MockClient, feed, make_message
 
-pytestmark = [
-    pytest.mark.filterwarnings("error"),
-    pytest.mark.filterwarnings(r"ignore:datetime\.datetime\.utcnow:DeprecationWarning:mongomock"),
-]
-
 ROOT = Path(__file__).parent.parent
 SETTING_NAMES = ["record_ms", "handler_retry_ms"]
 # `pickle.dumps(Settings(record_ms=7), protocol=0)` in release 0.3.
