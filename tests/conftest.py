@@ -114,6 +114,18 @@ def proxy(mongod: Mongod, open_proxies: ExitStack) -> Callable[..., Proxy]:
     return start
 
 
+@pytest.fixture
+def without_cycle_collector() -> Iterator[None]:
+    """Suspend garbage collection.
+
+    A test that exhausts the stack needs this. Otherwise the finalizers of earlier tests' garbage
+    can run at the recursion limit, and pytest reports their errors as the test's own.
+    """
+    gc.disable()
+    yield
+    gc.enable()
+
+
 @pytest.fixture(autouse=True)
 def reset_log_level() -> None:
     """Reset the root logger to WARNING, because the worker in the Celery test changes it."""

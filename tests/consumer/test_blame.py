@@ -138,6 +138,7 @@ async def test_unusable_key_goes_to_on_failure(service, value):
     assert [failure.key for failure in failures] == [None]
 
 
+@pytest.mark.usefixtures("without_cycle_collector")
 async def test_deserialized_message_of_any_depth_does_not_stop_its_batch(service):
     failures, on_failure = failures_of(service)
 

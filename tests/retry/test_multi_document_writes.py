@@ -240,6 +240,7 @@ PARTLY_APPLIED: dict[str, Callable[[Any], Any]] = {
 
 
 @pytest.mark.parametrize("write", PARTLY_APPLIED.values(), ids=PARTLY_APPLIED)
+@pytest.mark.usefixtures("without_cycle_collector")
 async def test_retry_of_a_partly_applied_write_is_refused(
     store: Store, write: Callable[[Any], Any]
 ) -> None:

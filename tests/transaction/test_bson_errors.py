@@ -23,6 +23,7 @@ for _ in range(100_000):
     ids=["object", "surrogate", "large", "deep", "long"],
 )
 @pytest.mark.parametrize("position", [0, 1, 2])
+@pytest.mark.usefixtures("without_cycle_collector")
 async def test_unencodable_document_does_not_abort_the_transaction(service, value, position):
     @service.once()
     async def handle(key: str) -> None:

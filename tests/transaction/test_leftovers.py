@@ -1,8 +1,6 @@
 """A call leaves no transaction or cursor on the server, and no statement in memory."""
 
-import gc
 import weakref
-from collections.abc import Iterator
 from contextlib import nullcontext, suppress
 from contextvars import Context
 from typing import Any
@@ -97,13 +95,6 @@ async def test_only_cursors_of_earlier_replays_are_closed_while_the_handler_runs
     assert await done(handle("k")) == 9
     assert service.runs == 1
     assert "getMore" not in [event.command_name for event in service.log.failures]
-
-
-@pytest.fixture
-def without_cycle_collector() -> Iterator[None]:
-    gc.disable()
-    yield
-    gc.enable()
 
 
 @pytest.mark.usefixtures("without_cycle_collector")
