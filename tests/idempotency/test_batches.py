@@ -26,6 +26,7 @@ from saferetry._identity import names
 from saferetry.errors import ConfigurationError, KeyReusedError
 from saferetry.testing import MockClient, deliver_twice, make_message
 from tests.support import eventually, fail_command
+from tests.support.clock import stopped_clock
 from tests.support.driving import done
 from tests.support.handlers import HandlerError
 from tests.support.service import sync_only
@@ -750,7 +751,8 @@ def test_decoded_model_is_restored_for_a_rerun_although_it_was_replaced():
         if len(seen) == 1:
             raise TimeoutError
 
-    write(record(0, value=Numbers(root=[1, 2])))
+    with stopped_clock():
+        write(record(0, value=Numbers(root=[1, 2])))
     assert seen == [2, 2]
 
 

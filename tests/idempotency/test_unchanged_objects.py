@@ -17,6 +17,7 @@ from saferetry import App, Message
 from saferetry._values.copying import DeepCopier
 from saferetry.testing import MockClient, make_message
 from tests.idempotency.test_decoded_payloads import MESSAGES, Envelope, part_of
+from tests.support.clock import stopped_clock
 from tests.support.driving import done
 
 
@@ -165,7 +166,8 @@ def run_thrice(work, argument):
         if len(seen) < 3:
             raise TimeoutError
 
-    handle("k", argument)
+    with stopped_clock():
+        handle("k", argument)
     return seen
 
 

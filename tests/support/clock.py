@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+from unittest import mock
 
 import pytest
 
@@ -47,6 +48,14 @@ def driven_clock(monkeypatch):
     for name in ("monotonic", "sleep", "sleep_async"):
         monkeypatch.setattr(clock, name, getattr(driven, name))
     return driven
+
+
+def stopped_clock():
+    """Return a context in which no time passes for saferetry.
+
+    A mock client gives up on `retry_on` after a second, which one pause of the process can use up.
+    """
+    return mock.patch.object(clock, "monotonic", return_value=clock.monotonic())
 
 
 def shorten_backoff(monkeypatch, seconds, *schedules):

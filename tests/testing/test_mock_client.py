@@ -16,6 +16,7 @@ from pymongo.write_concern import WriteConcern
 from saferetry import App, MongoClient, Settings
 from saferetry.errors import ConfigurationError
 from saferetry.testing import AsyncMockClient, MockClient
+from tests.support.clock import stopped_clock
 from tests.support.driving import done
 from tests.testing.conftest import Shop
 
@@ -152,7 +153,8 @@ async def test_handler_has_the_same_outcome_in_memory_and_on_a_server(
     in_memory: Shop, on_server: Shop, work: Any, is_handled: bool
 ) -> None:
     expected = await observe_outcomes(on_server, work, is_handled=is_handled)
-    assert await observe_outcomes(in_memory, work, is_handled=is_handled) == expected
+    with stopped_clock():
+        assert await observe_outcomes(in_memory, work, is_handled=is_handled) == expected
 
 
 CALLS = [
