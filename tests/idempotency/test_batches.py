@@ -1,6 +1,5 @@
 """`@app.once()` with the messages of one poll: each takes effect once, however they are grouped."""
 
-import gc
 import json
 import threading
 import time
@@ -789,6 +788,7 @@ async def test_records_of_a_batch_expire_by_the_servers_clock_in_any_time_zone(
     assert stored["expires"] - stored["created"] == timedelta(days=14)
 
 
+@pytest.mark.usefixtures("without_cycle_collector")
 async def test_messages_are_freed_without_the_cycle_collector(service):
     @service.once(None)
     async def write(batch):
@@ -796,12 +796,6 @@ async def test_messages_are_freed_without_the_cycle_collector(service):
 
     consumed = record(0)
     reference = weakref.ref(consumed)
-    gc.disable()
-    try:
-        await done(write([consumed]))
-        del consumed
-        await service.wait_until(
-            lambda: reference() is None
-        )  # the event loop may still hold a step
-    finally:
-        gc.enable()
+    await done(write([consumed]))
+    del consumed
+    await service.wait_until(lambda: reference() is None)  # the event loop may still hold a step
