@@ -11,6 +11,7 @@
 #     make test-slow     the tests that it leaves out: test-slow-list, and test-real-time with fewer workers
 #     make docs          the documentation, as a site in .out/site; fails on a broken link
 #     make demo          real faults on a real mongod: what PyMongo does, what saferetry does
+#     make help-all      also the targets for other versions, long runs, packaging and benchmarks
 #
 #   Other versions and servers:
 #     make test-kafka    the Kafka tests on Apache Kafka; needs Java 17 and Maven. Another client: CONFLUENT_KAFKA=2.13.0
@@ -105,10 +106,13 @@ export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help mongod kafka agents demo check check-tests test test-static test-main test-slow test-slow-list test-real-time test-client test-rolling release-check test-fast test-python test-slices test-kafka test-upgrade compare chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
+.PHONY: help help-all mongod kafka agents demo check check-tests test test-static test-main test-slow test-slow-list test-real-time test-client test-rolling release-check test-fast test-python test-slices test-kafka test-upgrade compare chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
 .DELETE_ON_ERROR:
 
 help:
+	@sed -n -e '3,/^#$$/s/^#   //p' Makefile
+
+help-all:
 	@sed -n -e '3,/^[^#]/s/^#$$//p' -e 's/^#   //p' Makefile
 
 # Stamps: a step runs again only when what it depends on has changed.
