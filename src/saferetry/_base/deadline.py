@@ -129,7 +129,7 @@ class Deadline(AbstractContextManager[None]):
         explanation: tells the user where those seconds come from, and how to change them.
         share: a further limit, which grows with the work.
         outer: an enclosing deadline that still applies. Any other is replaced.
-        reserves_cleanup: whether work ends a little earlier, to leave time for an abort.
+        allows_cleanup: whether work ends a little earlier, to leave time for an abort.
 
     Attributes:
         has_ended: whether the block was left. Tasks that outlive it still see this object.
@@ -142,14 +142,14 @@ class Deadline(AbstractContextManager[None]):
         *,
         share: Share | None = None,
         outer: Deadline | None = None,
-        reserves_cleanup: bool = True,
+        allows_cleanup: bool = True,
     ) -> None:
         self._started = clock.monotonic()
         self._seconds = seconds
         self._explanation = explanation
         self._share = share
         self._outer = outer
-        self._reserves_cleanup = reserves_cleanup
+        self._allows_cleanup = allows_cleanup
         self._has_stopped_work = False
         self.has_ended = False
         self._set_expiry()
@@ -174,8 +174,8 @@ class Deadline(AbstractContextManager[None]):
 
     @property
     def cleanup_seconds(self) -> float:
-        """The time that is reserved after that."""
-        return self._earliest()._reserve
+        """The time that is left for an abort after that."""
+        return self._earliest()._cleanup_seconds
 
     def allow_for(self, units: int) -> None:
         """Let poll shares grow to this many units.
@@ -232,9 +232,9 @@ class Deadline(AbstractContextManager[None]):
 
     def _set_expiry(self) -> None:
         seconds = min(self._seconds, math.inf if self._share is None else self._share.seconds)
-        reserve = min(_CLEANUP_RATIO * seconds, _MAX_CLEANUP)
-        self._reserve = reserve if self._reserves_cleanup else 0.0
-        self._expires = self._started + seconds - self._reserve
+        cleanup = min(_CLEANUP_RATIO * seconds, _MAX_CLEANUP)
+        self._cleanup_seconds = cleanup if self._allows_cleanup else 0.0
+        self._expires = self._started + seconds - self._cleanup_seconds
 
     def _earliest(self) -> Deadline:
         if self._outer is None or self._outer.has_ended or self._expires < self._outer.expires:
@@ -266,11 +266,11 @@ def capped(timeout: float | None) -> float | None:
 
 
 def cleanup_time() -> AbstractContextManager[None]:
-    """Let a block use the reserve, even if the handler's own code has overrun the deadline."""
+    """Let a block use the clean-up time, even if the handler's code has overrun the deadline."""
     deadline = active_deadline()
     if deadline is None:
         return nullcontext()
-    return Deadline(time_left() + deadline.cleanup_seconds, reserves_cleanup=False)
+    return Deadline(time_left() + deadline.cleanup_seconds, allows_cleanup=False)
 
 
 def give_up_reserve() -> None:

@@ -44,4 +44,4 @@ def deadline_for(
 def nested_deadline(timeout: float) -> Deadline:
     """Return the deadline of a nested call, which leaves the clean-up to the enclosing one."""
     explanation = _TIMEOUT_EXPLANATION.format(timeout)
-    return Deadline(timeout, explanation, outer=active_deadline(), reserves_cleanup=False)
+    return Deadline(timeout, explanation, outer=active_deadline(), allows_cleanup=False)
