@@ -41,6 +41,7 @@ nav:
           - outbox.md
       - Operate:
           - operations.md
+          - sharded-clusters.md
           - worker.md
           - runbook.md
           - recovery.md
