@@ -83,7 +83,9 @@ _LOOKUP_BEFORE_EACH_REPEAT = Intended(
     ".* / (.* many.*|pipeline .*) / two lost replies",
     becomes("commands", 6),
 )
+_SINCE_0_8 = []
 _SINCE_0_6 = [
+    *_SINCE_0_8,
     _LOOKUP_BEFORE_EACH_REPEAT,
     Intended(
         "A rerun now gets a copy only of what has changed",
@@ -160,6 +162,7 @@ INTENDED = {
         ),
     ],
     "0.7": [
+        *_SINCE_0_8,
         _LOOKUP_BEFORE_EACH_REPEAT,
         *(
             Intended(
@@ -171,4 +174,5 @@ INTENDED = {
             for payload in ("proxy in a plain class", "cached service in attrs")
         ),
     ],
+    "0.8": _SINCE_0_8,
 }

@@ -77,6 +77,10 @@ def test_an_entry_is_announced_only_by_a_later_release():
     assert not BOOKED.is_announced(CHANGELOG, "0.4")
 
 
+def test_an_entry_is_announced_before_its_release_has_a_number():
+    assert BOOKED.is_announced(CHANGELOG.replace("0.6.0", "Unreleased"), "0.5")
+
+
 @pytest.mark.parametrize("release", INTENDED)
 def test_each_intended_difference_has_a_section_and_a_line_in_the_changelog(release):
     changelog = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")

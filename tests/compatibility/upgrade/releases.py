@@ -21,6 +21,7 @@ COMMITS = {
     "0.5": "c6bab7b",
     "0.6": "40d0c78",
     "0.7": "82b8c93",
+    "0.8": "d023cd5",
 }
 
 uses_deprecated_api = pytest.mark.filterwarnings("ignore:.*docs/upgrading.md")
