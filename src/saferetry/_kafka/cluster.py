@@ -27,6 +27,7 @@ from saferetry._kafka.closing import CLOSE_TIMEOUT, close_admin, close_aside
 from saferetry._kafka.config import KafkaConfig, has_login
 from saferetry._kafka.errors import is_broker_unavailable, is_transient_kafka_error
 from saferetry._kafka.logins import is_rejection
+from saferetry._kafka.topic_ids import share_topic_ids
 from saferetry.errors import ConfigurationError, SafeRetryError
 
 if TYPE_CHECKING:
@@ -72,6 +73,7 @@ class Cluster:
     """A connection for describing the same topics repeatedly. Close it. Not thread-safe."""
 
     def __init__(self, settings: Mapping[str, object], topics: Iterable[str]) -> None:
+        share_topic_ids()
         self._settings = settings
         self._topics = list(topics)
         self._admin: AdminClient | None = None
