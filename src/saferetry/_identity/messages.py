@@ -10,6 +10,7 @@ from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any
 
+from saferetry._base.kafka_headers import read_headers
 from saferetry._driver.topology import namespace_of
 from saferetry._values.objects import has_key, is_attribute_dict
 from saferetry._values.serialization import SCALAR_TYPES
@@ -151,10 +152,7 @@ def _headers_of(message: object) -> tuple[object, ...]:
     """Return the headers as pairs. Without any, the libraries give None, a list or a tuple."""
     headers = attribute_of(message, "headers")
     if callable(headers):
-        try:
-            headers = headers()
-        except (UnicodeDecodeError, SystemError):  # confluent-kafka, if a name is not UTF-8
-            return ()
+        headers = read_headers(message)
     if headers is None:
         return ()
     if isinstance(headers, (list, tuple)):

@@ -6,16 +6,15 @@ same class for delivery reports and errors. A message fetched from a partition h
 
 from __future__ import annotations
 
-import logging
 from typing import TYPE_CHECKING, cast
+
+from saferetry._base.kafka_headers import read_headers
 
 if TYPE_CHECKING:
     from confluent_kafka import Message
 
 
 Headers = list[tuple[str, bytes | None]]
-
-_log = logging.getLogger("saferetry")
 
 
 def offset_of(message: Message) -> int:
@@ -30,17 +29,7 @@ def origin_of(message: Message) -> str:
 
 def headers_of(message: Message) -> Headers:
     """Return a copy of a message's headers, which is empty if the client cannot read them."""
-    try:
-        headers = message.headers()
-    except (UnicodeDecodeError, SystemError):
-        _log.warning(
-            "%s/%s offset %s: the headers are dropped, because a name is not UTF-8",
-            message.topic(),
-            message.partition(),
-            message.offset(),
-        )
-        message.set_headers([])
-        return []
+    headers = read_headers(message)
     if not headers:
         return []
     return cast("Headers", list(headers.items() if isinstance(headers, dict) else headers))

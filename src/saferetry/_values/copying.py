@@ -25,6 +25,7 @@ from itertools import chain
 from types import SimpleNamespace
 from typing import Any
 
+from saferetry._base.kafka_headers import prepare_to_copy
 from saferetry._values.objects import (
     CONTAINERS,
     dict_of,
@@ -98,6 +99,7 @@ class DeepCopier:
             raise copy.Error("this object has failed to be copied before")
 
     def _copy_by_own_rules(self, value: object) -> object:
+        prepare_to_copy(value)
         size = len(self._memo)
         try:
             return copy.deepcopy(value, self._memo)

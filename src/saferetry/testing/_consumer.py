@@ -16,6 +16,7 @@ from saferetry._consumer.processing.partition import Partition
 from saferetry._consumer.topic import Topic
 from saferetry._driver.types import AnyClient
 from saferetry._idempotency.store import RecordStore
+from saferetry._kafka.messages import headers_of
 from saferetry._runtime.blocking import StepRunner
 from saferetry.testing._messages import DeadLetter, make_message
 
@@ -58,7 +59,7 @@ class MemoryConsumer:
             make_message(
                 message.value(),
                 key=message.key(),
-                headers=message.headers(),
+                headers=headers_of(message),
                 topic=self._topic.name,
                 partition=number,
                 offset=offset,

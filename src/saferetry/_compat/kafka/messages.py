@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from saferetry._base.kafka_headers import read_headers
 from saferetry._compat.errors import UsageError, require
 from saferetry._compat.keys import RecordKey
 
@@ -69,7 +70,9 @@ class Message:
     @property
     def headers(self) -> list[tuple[str, Any]]:
         """Its headers as pairs."""
-        headers = _field(self.raw, "headers") if hasattr(self.raw, "headers") else None
+        headers = getattr(self.raw, "headers", None)
+        if callable(headers):
+            headers = read_headers(self.raw)
         return list(headers.items() if isinstance(headers, dict) else headers or ())
 
     def check_serialized(self) -> None:
