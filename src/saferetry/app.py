@@ -13,6 +13,7 @@ import pymongo
 
 from saferetry import _aliases
 from saferetry._base.blame import UnusableValueError, call_handler
+from saferetry._base.proof import CompoundCall, as_compound_call
 from saferetry._base.secrets import conceal_run_argument
 from saferetry._base.steps import Steps, run_async
 from saferetry._base.tracebacks import ShortTracebacks, run_for_caller
@@ -461,6 +462,7 @@ class App:
         kafka = conceal_run_argument(kafka)
         with (
             ShortTracebacks(),
+            CompoundCall(),
             self._runs.supervise() as supervisor,
             stop_on_signals(supervisor.stop, supervisor.interrupt),
         ):
@@ -485,7 +487,7 @@ class App:
         """
         kafka = conceal_run_argument(kafka)
         ensure_event_loop(self.client)
-        with ShortTracebacks(), self._runs.supervise() as supervisor:
+        with ShortTracebacks(), CompoundCall(), self._runs.supervise() as supervisor:
             run = partial(self._run, supervisor, kafka, workers, shutdown_timeout)
             await run_until_cancelled(run, supervisor.stop)
 
@@ -580,9 +582,9 @@ class App:
         topic: Topic | None = None,
     ) -> Any:
         """Run one call of a decorated function; an async handler returns an awaitable."""
-        with ShortTracebacks():
+        with ShortTracebacks(), CompoundCall():
             steps = self._steps_of_call(handler, function, instance, args, kwargs, topic)
-        return run_for_caller(steps, is_async=handler.is_async)
+        return run_for_caller(as_compound_call(steps), is_async=handler.is_async)
 
     def _steps_of_call(
         self,

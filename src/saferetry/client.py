@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
@@ -24,6 +24,7 @@ from saferetry._base.validation import require
 from saferetry._driver import binding
 from saferetry._driver.backend import backend_of
 from saferetry._driver.check import warn_if_untested
+from saferetry._driver.effects import with_outcome
 from saferetry._driver.explicit_session import ExplicitSession
 from saferetry._driver.hooks import ClientHooks
 from saferetry._driver.log_handlers import isolate_log_handlers
@@ -125,21 +126,29 @@ class _RetryingClientMixin(ClientHooks):
     def _route(self, operation: Operation) -> Any:
         """Run an operation in a handler's transaction, in the retry loop, or as PyMongo would."""
         forget_removed(operation)
-        if operation.has_explicit_session:
-            if (statement := _as_statement(operation)) is not None:
-                # Whatever runs during the statement stays outside: signal handlers, command
-                # listeners and key vault lookups.
-                return binding.run_outside_transaction(statement, operation.client)
-            if not (_is_write_outside_transaction(operation) or self._saferetry.settings.disabled):
-                return operation.send_with_backoff()
+        if operation.has_explicit_session and (statement := _as_statement(operation)) is not None:
+            # Whatever runs during the statement stays outside: signal handlers, command
+            # listeners and key vault lookups.
+            return binding.run_outside_transaction(statement, operation.client)
+        steps = with_outcome(operation, self._steps_outside_handler(operation))
+        return backend_of(operation.client).run(steps)
+
+    def _steps_outside_handler(self, operation: Operation) -> Steps[Any]:
+        if operation.has_explicit_session and not (
+            _is_write_outside_transaction(operation) or self._saferetry.settings.disabled
+        ):
+            return _as_steps(operation.send_with_backoff)
         if (
             self._saferetry.settings.disabled
             or operation.session is None
             or (operation.is_read and not operation.is_retryable)
         ):
-            return operation.send()
-        loop = compat_hooks.new_retry_loop(operation, operation.session, self._saferetry)
-        return backend_of(operation.client).run(loop.run())
+            return _as_steps(operation.send)
+        return compat_hooks.new_retry_loop(operation, operation.session, self._saferetry).run()
+
+
+def _as_steps(send: Callable[[], Any]) -> Steps[Any]:
+    return (yield send)
 
 
 def _as_statement(operation: Operation) -> Steps[Any] | None:

@@ -71,7 +71,33 @@ __all__ = [
     "WaitQueueTimeoutError",
     "WriteConcernError",
     "WriteError",
+    "may_have_been_applied",
 ]
+
+_CHANGED_NOTHING = "_saferetry_changed_nothing"  # an error's attribute; see `_base/proof.py`
+
+
+def may_have_been_applied(error: BaseException) -> bool:
+    """Return whether the one call that raised this error may have changed data.
+
+    It is False only on proof: the call never got a connection, or it only reads. The call can then
+    be repeated, although the error may be permanent. It says nothing about your earlier calls.
+
+    Everything else is True. That includes a write that the server has rejected, a `db.command` or
+    `$merge` that was sent, a commit, `with_transaction`, a write to GridFS, `RetryRefusedError`,
+    the timeout of a repeat that has waited for an earlier write, and any error that did not come
+    from a saferetry client. An error that leaves a handler is True too, but a handler is always
+    safe to call again.
+
+    Raises:
+        TypeError: the argument is not an exception.
+    """
+    if not isinstance(error, BaseException):
+        raise TypeError(
+            f"may_have_been_applied takes an exception, not {type(error).__name__}. With tenacity, "
+            "use retry_if_exception(lambda error: not may_have_been_applied(error))"
+        )
+    return not vars(error).get(_CHANGED_NOTHING)
 
 
 class SafeRetryError(Exception):

@@ -13,6 +13,7 @@ SLOW = (
     "rollback/",
     "cli/test_arbiter.py",
     "idempotency/test_replication_lag.py",
+    "retry/test_asking_loop.py::test_stalled_replication",
     "transaction/test_rolled_back_errors.py",
     # They keep a sharded cluster busy, or wait for it.
     "sharded/test_batches.py",

@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Literal
 
+from saferetry._base.proof import CompoundCall
 from saferetry._base.steps import Steps, run, run_async
 from saferetry._compat import interception
 from saferetry._compat.clients import is_ours
@@ -91,7 +92,8 @@ def handler(
             def steps() -> Steps[Any]:
                 # `partial` would merge with a handler that is one, and shift the first argument.
                 target = wrapped.__call__ if isinstance(wrapped, partial) else wrapped
-                return (yield from call_class(options, partial(target, *args, **kwargs)).run())
+                with CompoundCall():
+                    return (yield from call_class(options, partial(target, *args, **kwargs)).run())
 
             return run_async(steps()) if options.is_async else run(steps())
 

@@ -8,6 +8,7 @@ from typing import Any
 from pymongo.errors import BulkWriteError, PyMongoError, WriteError
 
 from saferetry._base.error_codes import classify, code_of
+from saferetry._base.proof import NO_CONNECTION
 from saferetry._base.steps import Steps
 from saferetry._compat import decisions
 from saferetry._compat.budget import sleep
@@ -20,8 +21,6 @@ from saferetry._compat.settings import settings_of
 from saferetry._driver.binding import current_transaction
 from saferetry._retry.guard.repeatable import is_repeatable
 from saferetry.errors import RetryRefusedError
-
-NOTHING_SENT = "so nothing was sent."  # how the client's note on such an error ends
 
 
 def track(call: Call, record: Record) -> Steps[Any]:
@@ -93,7 +92,7 @@ def _send_repeatedly(call: Call, record: Record) -> Steps[Any]:
 def _outcome_of(call: Call, exc: BaseException) -> Outcome:
     notes = getattr(exc, "__notes__", ())
     is_whole = call.method in SINGLE_WRITES or call.attempts == 1
-    if is_whole and any(note.endswith(NOTHING_SENT) for note in notes):
+    if is_whole and any(note.startswith(NO_CONNECTION) for note in notes):
         return Outcome.NOT_SENT
     if classify(exc).is_infrastructure:
         return Outcome.UNKNOWN

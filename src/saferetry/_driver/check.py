@@ -55,7 +55,7 @@ _BACKEND_NAMES = {
     ),
     "server:Server": "request_check",
     "cursor_base:_ConnectionManager": "conn",
-    "aggregation:_AggregationCommand": "_target _pipeline _database",
+    "aggregation:_AggregationCommand": "_target _pipeline _database _performs_write",
     "bulk:_{}Bulk": (
         f"{_BULK_FIELDS} collection current_run next_run gen_ordered gen_unordered execute"
     ),

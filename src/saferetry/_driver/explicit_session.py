@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Self, cast
 
 from saferetry._base.deadline import stop_transaction_if_late
+from saferetry._base.proof import CompoundCall
 from saferetry._base.steps import Steps, current_caller
 from saferetry._driver.backend import backend_of, is_async
 from saferetry._driver.binding import (
@@ -134,12 +135,13 @@ class ExplicitSession:
         deadline = partial(client.__class__._call_deadline, client)
 
         async def run_async() -> Any:
-            with deadline():
+            with CompoundCall(), deadline():
                 return await run()
 
         if is_async(client):
             return run_async()
-        with deadline():  # not as steps, which would turn a `StopIteration` into a `RuntimeError`
+        # Not as steps, which would turn a `StopIteration` into a `RuntimeError`.
+        with CompoundCall(), deadline():
             return run()
 
     def _start(self, *args: Any, **kwargs: Any) -> Steps[Any]:

@@ -23,6 +23,7 @@ from saferetry._base.steps import Steps
 from saferetry._driver.backend import backend_of
 from saferetry._driver.binding import transaction_of
 from saferetry._driver.bypass import check_command, check_session, refuse_in_handler
+from saferetry._driver.effects import select_for_unacknowledged_bulk
 from saferetry._driver.explicit_session import new_explicit_session
 from saferetry._driver.operation import Operation
 from saferetry._driver.session import new_session, split_session_pool
@@ -92,7 +93,8 @@ class ClientHooks:
 
     def _conn_for_writes(self: Any, *args: Any, **kwargs: Any) -> Any:
         refuse_in_handler(self, "a write")
-        return super()._conn_for_writes(*args, **kwargs)  # type: ignore[misc]  # mixin
+        select = partial(super()._conn_for_writes, *args, **kwargs)  # type: ignore[misc]  # mixin
+        return backend_of(self).run(select_for_unacknowledged_bulk(select))
 
     def _close_cursor_now(
         self: Any, cursor_id: int, address: Any, session: Any = None, conn_mgr: Any = None

@@ -37,6 +37,20 @@ WRITE_COMMANDS = ("insert", "update", "delete", "findAndModify", "bulkWrite")
 TRANSACTION_ENDS = ("commitTransaction", "abortTransaction")
 
 
+class _Sender:
+    """Takes the place of the function to which the driver hands each connection for sending."""
+
+    __slots__ = ("_send", "was_called")
+
+    def __init__(self, send: Callable[..., Any]) -> None:
+        self._send = send
+        self.was_called = False
+
+    def send(self, *arguments: Any) -> Any:
+        self.was_called = True
+        return self._send(*arguments)
+
+
 class Operation:
     """A driver operation that has not been sent yet. It may consist of several commands.
 
@@ -70,7 +84,8 @@ class Operation:
             self.is_client_bulk = not hasattr(arguments["bulk"], "collection")
             bulk_class = ClientBulk if self.is_client_bulk else CollectionBulk
             self.bulk = bulk_class(arguments["bulk"], self._closure)
-            arguments["func"] = self.bulk.send
+        self._sender = _Sender(self._closure if self.bulk is None else self.bulk.send)
+        arguments["func"] = self._sender.send
 
     def __str__(self) -> str:
         if isinstance(self.bulk, CollectionBulk):  # which the driver calls "insert"
@@ -82,6 +97,11 @@ class Operation:
     def has_explicit_session(self) -> bool:
         """Whether its session was started by the application or for a handler."""
         return self.session is not None and not self.session._implicit
+
+    @property
+    def has_had_connection(self) -> bool:
+        """Whether any attempt has got a connection. Until then, nothing can have been sent."""
+        return self._sender.was_called
 
     @property
     def is_retryable(self) -> bool:
@@ -101,12 +121,18 @@ class Operation:
     @property
     def is_aggregate_write(self) -> bool:
         """Whether it is an aggregation with `$out` or `$merge`."""
-        return bool(self._arguments.get("is_aggregate_write"))
+        # Not the argument of this name, which `Database.aggregate` omits.
+        return getattr(getattr(self._closure, "__self__", None), "_performs_write", False)
 
     @property
     def only_reads(self) -> bool:
         """Whether it is known to change nothing."""
         return self.is_read and not (self.is_raw_command or self.is_aggregate_write)
+
+    @property
+    def may_open_writing_cursor(self) -> bool:
+        """Whether a `getMore` may continue its write, as for `$merge` with a `batchSize` of 0."""
+        return self.is_client_bulk or (self.is_read and not self.only_reads)
 
     @property
     def uses_cursor(self) -> bool:

@@ -29,6 +29,7 @@ from saferetry._base.error_codes import (
     RETRYABLE_WRITE_LABEL,
     Code,
 )
+from saferetry._base.proof import NO_CONNECTION, NOTHING_SENT
 from saferetry._base.steps import Steps
 from saferetry._driver.attempt import RETRYABLE_CODES, new_attempt
 from saferetry._driver.backend import backend_of
@@ -40,6 +41,7 @@ from saferetry._driver.bulk import (
     write_errors_in,
 )
 from saferetry._driver.connection import Connection
+from saferetry._driver.effects import has_changed_nothing
 from saferetry._driver.operation import CODEC_ERRORS, Operation
 from saferetry._driver.resend import Resend, UnsafeResendError
 from saferetry._driver.session import CommandObserver, mark_dirty
@@ -55,7 +57,7 @@ from saferetry._retry.outcome import (
     has_written,
     is_load_shedding,
     is_shard_failure,
-    may_have_been_applied,
+    leaves_outcome_unknown,
     was_rejected,
 )
 from saferetry._retry.reaper import MAX_IDLE_OTHER_APP, reap_abandoned
@@ -462,7 +464,7 @@ class RetryLoop(CommandObserver):
         """Raise the error with a note on what is known about the write."""
         error = exc if self._txn_number is None else wrap(exc, self._operation.bulk)
         if isinstance(exc, ConnectionFailure) and self._is_safe_to_resend:
-            error.add_note(f"saferetry: {self._describe_retries()}")
+            error.add_note(self._describe_retries())
         elif (yield from self._is_outcome_unknown(exc)):
             retries = "" if self._is_safe_to_resend else " It was not retried."
             error.add_note(_UNKNOWN_OUTCOME + retries)
@@ -475,7 +477,7 @@ class RetryLoop(CommandObserver):
         if self._operation.is_read or self._txn_number is None:
             return False
         was_resent = self._may_have_run_before(exc)
-        if may_have_been_applied(exc, is_mongos=self._is_mongos, was_resent=was_resent):
+        if leaves_outcome_unknown(exc, is_mongos=self._is_mongos, was_resent=was_resent):
             return True
         if self._multi_write and (yield from self._multi_write.examine_failure(exc)):
             return True
@@ -499,13 +501,14 @@ class RetryLoop(CommandObserver):
 
     def _describe_retries(self) -> str:
         seconds = clock.monotonic() - self._started
-        if self._txn_number is None:
-            return f"there was no connection for {seconds:.1f} s, so nothing was sent."
-        if self._operation.is_read:
-            return f"retried for {seconds:.1f} s."
+        if not self._operation.has_had_connection:
+            conclusion = NOTHING_SENT if has_changed_nothing(self._operation) else "."
+            return f"{NO_CONNECTION} for {seconds:.1f} s{conclusion}"
+        if self._operation.is_read or self._txn_number is None:
+            return f"saferetry: retried for {seconds:.1f} s."
         subject = "it" if self._operation.bulk is None else "each operation"
         return (
-            f"retried for {seconds:.1f} s as a retryable write: "
+            f"saferetry: retried for {seconds:.1f} s as a retryable write: "
             f"{subject} took effect once or not at all."
         )
 

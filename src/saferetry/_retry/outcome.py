@@ -61,7 +61,7 @@ def reports_no_change(reply: Document, *, is_mongos: bool) -> bool:
         return False
     if not reply.get("ok"):
         error = OperationFailure(reply.get("errmsg", ""), reply.get("code"), reply)
-        return not may_have_been_applied(error, is_mongos=is_mongos, was_resent=False)
+        return not leaves_outcome_unknown(error, is_mongos=is_mongos, was_resent=False)
     # For an update `n` counts the matches, and otherwise the changes.
     counters = (*_EFFECT_COUNTERS, "upserted") if "nModified" in reply else ("n",)
     has_more_results = bool(reply.get("cursor", {}).get("id"))
@@ -77,7 +77,7 @@ def is_shard_failure(exc: PyMongoError) -> bool:
     return classify(exc) is Fault.TRANSIENT and code_of(exc) not in _FINAL_CODES
 
 
-def may_have_been_applied(exc: PyMongoError, *, is_mongos: bool, was_resent: bool) -> bool:
+def leaves_outcome_unknown(exc: PyMongoError, *, is_mongos: bool, was_resent: bool) -> bool:
     """Return whether a write may have taken effect despite an error; True unless it is known.
 
     A multi-document statement can also be partly applied when its data causes the error.

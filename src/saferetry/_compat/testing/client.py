@@ -10,6 +10,7 @@ from unittest import mock
 from pymongo.errors import ServerSelectionTimeoutError
 
 from saferetry._base.error_codes import classify
+from saferetry._base.proof import NO_CONNECTION, NOTHING_SENT
 from saferetry._base.steps import Steps, run
 from saferetry._compat import decisions
 from saferetry._compat.budget import sleep
@@ -19,7 +20,6 @@ from saferetry._compat.interception import is_bookkeeping, observe
 from saferetry._compat.records import current_record
 from saferetry._compat.settings import settings_of
 from saferetry._compat.testing.faults import Faults
-from saferetry._compat.writes import NOTHING_SENT
 from saferetry._driver.binding import current_transaction
 from saferetry._driver.types import AnyClient
 from saferetry._retry.client_state import live_clients, new_state
@@ -135,7 +135,7 @@ def _send(call: Call, operation: Callable[[], Any]) -> Steps[Any]:
         if call.attempts >= settings.max_attempts:
             decisions.report("given up", str(call), "attempts")
             if not was_sent:
-                error.add_note(f"saferetry: there was no connection, {NOTHING_SENT}")
+                error.add_note(NO_CONNECTION + NOTHING_SENT)
             raise error
         wait = settings.delay(call.attempts)
         decisions.report("resent", str(call), wait=wait)

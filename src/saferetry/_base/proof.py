@@ -1,0 +1,50 @@
+"""The proof that a call has changed nothing, which its error carries to `may_have_been_applied`.
+
+An operation gives the proof. Whatever consists of several operations takes it away again.
+"""
+
+from __future__ import annotations
+
+from saferetry._base.steps import Steps, T
+from saferetry._base.tracebacks import chain_of
+from saferetry.errors import _CHANGED_NOTHING
+
+# The beginning of the note for an operation that was never sent, and its end if there is proof.
+NO_CONNECTION = "saferetry: there was no connection"
+NOTHING_SENT = ", so nothing was sent."
+
+
+def record_outcome(error: Exception, *, has_changed_nothing: bool) -> None:
+    """Store what is known about an operation. All that an error has ended must have the proof."""
+    attributes = vars(error)
+    attributes[_CHANGED_NOTHING] = has_changed_nothing and attributes.get(_CHANGED_NOTHING, True)
+
+
+class CompoundCall:
+    """A context around the application's code, which may have written before an operation failed.
+
+    It takes the proof from an error that leaves it, and from that error's causes and members.
+    """
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _type: object, exc: BaseException | None, _traceback: object) -> None:
+        if exc is not None:
+            for error in chain_of(exc):
+                _withdraw_proof(error)
+
+
+def as_compound_call(steps: Steps[T]) -> Steps[T]:
+    """Run steps in a `CompoundCall`."""
+    with CompoundCall():
+        return (yield from steps)
+
+
+def _withdraw_proof(error: BaseException) -> None:
+    attributes = vars(error)
+    if not attributes.get(_CHANGED_NOTHING):
+        return
+    attributes[_CHANGED_NOTHING] = False
+    if notes := attributes.get("__notes__"):
+        error.__notes__ = [str(note).replace(NOTHING_SENT, ".") for note in notes]

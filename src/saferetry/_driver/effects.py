@@ -1,0 +1,67 @@
+"""The one decision on whether a call of the driver that has failed has changed nothing.
+
+It rests on how far the operation has come, and never on its error: that of a resend, such as a
+rejection or a server selection timeout, says nothing about the sends before it.
+"""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Callable
+from types import FrameType
+from typing import Any
+
+from pymongo.errors import PyMongoError
+
+from saferetry._base.proof import record_outcome
+from saferetry._base.steps import Steps, T
+from saferetry._driver.operation import TRANSACTION_ENDS, Operation
+
+
+def has_changed_nothing(operation: Operation) -> bool:
+    """Return whether there is proof for the call that is running this operation right now."""
+    if operation.name in TRANSACTION_ENDS:
+        return False  # an earlier call of `commit_transaction` may have committed
+    if operation.has_had_connection and not _only_reads(operation):
+        return False
+    stack = traceback.walk_stack(sys._getframe(1))
+    return not any(_is_compound_write(frame, operation) for frame, _ in stack)
+
+
+def with_outcome(operation: Operation, steps: Steps[T]) -> Steps[T]:
+    """Run an operation's steps, and store in their error whether the call has changed nothing."""
+    if operation.may_open_writing_cursor and operation.session is not None:
+        operation.session.has_writing_cursor = True  # type: ignore[union-attr]  # our own attribute
+    try:
+        return (yield from steps)
+    except PyMongoError as exc:
+        record_outcome(exc, has_changed_nothing=has_changed_nothing(operation))
+        raise
+
+
+def select_for_unacknowledged_bulk(select: Callable[[], Any]) -> Steps[Any]:
+    """Select the server for a bulk write with `w=0`, which is no `Operation`, before it is sent."""
+    try:
+        return (yield select)
+    except PyMongoError as exc:
+        record_outcome(exc, has_changed_nothing=True)
+        raise
+
+
+def _only_reads(operation: Operation) -> bool:
+    if operation.name == "getMore" and hasattr(operation.session, "has_writing_cursor"):
+        return False
+    return operation.only_reads
+
+
+def _is_compound_write(frame: FrameType, operation: Operation) -> bool:
+    """Return whether a frame is of one of the driver's calls that write in several operations.
+
+    These are the writes of GridFS, and the creation and the drop of an encrypted collection. An
+    upload has no proof even at its first read, because it has already consumed some of its source.
+    """
+    module = str(frame.f_globals.get("__name__"))
+    if module.startswith("gridfs."):
+        return not operation.is_read or "GridIn." in frame.f_code.co_qualname
+    return module.startswith("pymongo.") and bool(frame.f_locals.get("encrypted_fields"))
