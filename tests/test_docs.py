@@ -211,13 +211,14 @@ def test_the_tables_of_the_reference_agree_with_the_code() -> None:
     assert re.findall(r"^\| `(\w+)` \| [A-Z]+ \|", REFERENCE, re.MULTILINE) == list(
         get_args(events.Kind)
     )
-    own_errors = {
+    own_names = {
         error.__name__
         for error in (getattr(errors, name) for name in errors.__all__)
         if error.__module__ == errors.__name__
     }
+    own_errors = own_names - {errors.may_have_been_applied.__name__}
     assert set(re.findall(r"^\| `(\w+Error)` \|", REFERENCE, re.MULTILINE)) == own_errors
-    assert set(re.findall(r"^::: saferetry\.errors\.(\w+)$", API, re.MULTILINE)) == own_errors
+    assert set(re.findall(r"^::: saferetry\.errors\.(\w+)$", API, re.MULTILINE)) == own_names
 
 
 def test_the_readme_names_the_drivers_that_pip_installs() -> None:
