@@ -47,7 +47,7 @@
 #     make suites        beanie's own tests with our clients: BEANIE=its-checkout, else git downloads it
 #
 #   Packaging and examples:
-#     make example       the example service's types and tests, against the built wheel
+#     make example       the example service's types and tests against the built wheel, and our public types under mypy and pyright
 #     make installers    pip, uv and Poetry each install the wheel, the clone and its git URL into a new project
 #     make compose       the manual's compose files on a real mongod, without Docker; needs Node.js and npm, for mongosh
 #     make alerts        the tests of the example's alert rules; needs Prometheus's promtool: PROMTOOL=its-path
@@ -82,7 +82,7 @@ PIP_INSTALL := $(BIN)/python -m pip install $(PIP_OPTIONS) $(PINNED)
 # For another version of a package than the pinned one.
 PIP_INSTALL_UNPINNED := $(BIN)/python -m pip install $(PIP_OPTIONS)
 PINNED_EXTRAS := cli kafka lab prometheus pydantic testing
-PINNED_GROUPS := agents build chart coverage dev docs ecosystem greenlets examples/order_service/pyproject.toml:dev
+PINNED_GROUPS := agents build chart coverage dev docs ecosystem greenlets pyright examples/order_service/pyproject.toml:dev
 PARALLEL = --numprocesses $(WORKERS) --dist loadgroup
 # A failed test is never rerun: it may have found a lost write.
 PYTEST = $(BIN)/pytest $(PARALLEL)
@@ -284,11 +284,17 @@ packages: $(VENV)/.dev
 
 # In the wheel's venv, so the example sees only what a user would install.
 example: WHEEL_PYTHON := $(abspath .out/venv)/bin/python -I
+# pyright gets a project of its own, because in ours it would import from src.
+# Without this variable, its launcher asks PyPI for its newest version.
+example: export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 example: mongod packages
 	$(BIN)/python -I -m pip --python .out/venv install $(PIP_OPTIONS) $(PINNED) \
-		"$$(echo .out/dist/*.whl)[cli,kafka,lab,prometheus,pydantic,testing]" --group examples/order_service/pyproject.toml:dev
+		"$$(echo .out/dist/*.whl)[cli,kafka,lab,prometheus,pydantic,testing]" --group examples/order_service/pyproject.toml:dev \
+		--group pyright
 	cd examples/order_service && $(WHEEL_PYTHON) -m mypy --strict orders tests
 	cd examples/order_service && $(WHEEL_PYTHON) -m mypy --strict -c "$$(cat ../../tests/import_swap_types.py)"
+	mkdir -p .out/types && cp tests/import_swap_types.py .out/types && echo '{}' > .out/types/pyrightconfig.json
+	cd .out/types && $(WHEEL_PYTHON) -m pyright --pythonpath ../venv/bin/python import_swap_types.py
 	cd examples/order_service && $(WHEEL_PYTHON) -m pytest
 
 # The installers in their newest versions, as users have them.

@@ -1,15 +1,77 @@
-"""Checked by mypy against the wheel. In strict mode, an ignore that is not needed is an error."""
+"""Checked by mypy and pyright against the wheel, in `make example`.
 
+Each line with an ignore must be an error: both checkers report an ignore that is not needed.
+"""
+
+# pyright: reportUnnecessaryTypeIgnoreComment=error
+
+from collections.abc import Coroutine
+from dataclasses import dataclass
 from typing import Any, assert_type
 
 from pymongo.errors import DuplicateKeyError
 from pymongo.operations import UpdateOne
 
 import saferetry as pymongo
+from saferetry import App, Settings
+from saferetry.testing import deliver_twice, make_message
+
+app = App("shop")
+
+
+@dataclass
+class Order:
+    cents: int
+
+
+@app.once(key="order")
+def refund(order: str, cents: int) -> int:
+    return cents
+
+
+@app.once(key="order")
+async def refund_async(order: str, cents: int) -> int:
+    return cents
+
+
+@app.topic("orders")
+def on_order(order: Order) -> None: ...
+
+
+@app.topic("baskets", batch=True)
+async def on_orders(orders: list[Order]) -> None: ...
+
+
+@app.after_commit
+def mail(order: str) -> bool:
+    return True
+
+
+@app.after_commit
+async def mail_async(order: str) -> dict[str, Any]:
+    return {}
+
+
+@app.after_commit(lease=300)
+def bill(order: str) -> bool:
+    return True
+
+
+@app.after_commit(lease=300)
+async def bill_async(order: str) -> dict[str, Any]:
+    return {}
+
+
+@app.after_commit
+def notify(order: str) -> Any: ...
+
+
+@app.after_commit(lease=300)
+def ship(order: str) -> Any: ...
 
 
 def names_keep_their_types(users: pymongo.collection.Collection[dict[str, Any]]) -> None:
-    assert_type(pymongo.ASCENDING, int)
+    assert_type(pymongo.ASCENDING * len(users.name), int)  # by itself, a literal to pyright
     assert_type(pymongo.__version__, str)
     try:
         users.bulk_write([assert_type(pymongo.UpdateOne({}, {}), UpdateOne)])
@@ -20,3 +82,40 @@ def names_keep_their_types(users: pymongo.collection.Collection[dict[str, Any]])
 def typos_are_detected() -> None:
     print(pymongo.ASCENDNG)  # type: ignore[attr-defined]
     print(pymongo.errors.DuplicateKeyErorr)  # type: ignore[attr-defined]
+
+
+def settings_check_their_arguments() -> None:
+    assert_type(Settings(retry_ms=1, handler_retry_ms=1), Settings)
+    Settings(rety_ms=1)  # type: ignore[call-arg]
+    Settings(retry_ms="1")  # type: ignore[arg-type]
+
+
+async def deliver_twice_keeps_parameters_and_result() -> None:
+    assert_type(deliver_twice(refund, "order-7", cents=20), int)
+    assert_type(await deliver_twice(refund_async, "order-7", cents=20), int)
+    deliver_twice(refund, "order-7", cents="20")  # type: ignore[arg-type]
+    deliver_twice(refund, "order-7")  # type: ignore[arg-type]
+
+
+async def deliver_twice_takes_messages_for_a_handler_that_declares_their_payload() -> None:
+    assert_type(deliver_twice(on_order, make_message(Order(20))), None)
+    assert_type(await deliver_twice(on_orders, [make_message(Order(20))]), None)
+
+
+def after_commit_calls_return_none() -> None:
+    assert_type(mail("order-7"), None)
+    assert_type(bill("order-7"), None)
+    mail(7)  # type: ignore[arg-type]
+    bill(7)  # type: ignore[arg-type]
+
+
+async def async_after_commit_calls_are_awaited_for_none() -> None:
+    await assert_type(mail_async("order-7"), Coroutine[Any, Any, None])
+    await assert_type(bill_async("order-7"), Coroutine[Any, Any, None])
+    await mail_async(7)  # type: ignore[arg-type]
+    await bill_async(7)  # type: ignore[arg-type]
+
+
+def after_commit_function_with_an_unknown_result_is_not_taken_for_async() -> None:
+    assert_type(notify("order-7"), Any)
+    assert_type(ship("order-7"), Any)

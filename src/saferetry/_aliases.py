@@ -129,7 +129,8 @@ def _plain(value: object) -> object:
 class AcceptsNewNames(type):
     """Translates a dataclass's arguments; as a metaclass, also those of its subclasses."""
 
-    def __call__(cls, *args: object, **kwargs: object) -> Any:
+    # With any other return type, pyright would not check the arguments against `__init__`.
+    def __call__(cls: type[T], *args: Any, **kwargs: Any) -> T:
         for name in FORMER_NAMES.keys() & kwargs.keys():
             former = FORMER_NAMES[name]
             if former not in cast("Any", cls).__dataclass_fields__:
@@ -138,7 +139,7 @@ class AcceptsNewNames(type):
                 del kwargs[former]
             kwargs[former] = value_of(name, kwargs)
             del kwargs[name]
-        return super().__call__(*args, **kwargs)
+        return cast("T", super(AcceptsNewNames, cast("Any", cls)).__call__(*args, **kwargs))
 
 
 def add_new_attributes(cls: type[T]) -> type[T]:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import sys
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from functools import partial
-from typing import Any, NoReturn, ParamSpec, TypeVar, Unpack, overload
+from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 import pymongo
 
@@ -52,7 +52,26 @@ __all__ = ["App"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
+# With these bounds in the overloads themselves, mypy finds a function with an `Any` ambiguous.
+_Awaitable = TypeVar("_Awaitable", bound=Awaitable[object])
+_Unknown = TypeVar("_Unknown", bound=NoReturn)  # `Any` fits it
 _DEFAULT_BATCH_SIZE = 500
+
+
+class _AfterCommitDecorator(Protocol):
+    """Keeps a function's parameters. Its result is dropped, because a call is only stored."""
+
+    # This catches a result of type `Any`, which pyright would otherwise take for an awaitable.
+    @overload
+    def __call__(self, function: Callable[P, _Unknown], /) -> Callable[P, Any]: ...
+
+    @overload
+    def __call__(  # type: ignore[overload-overlap]  # the first match is meant to win
+        self, function: Callable[P, _Awaitable], /
+    ) -> Callable[P, Coroutine[Any, Any, None]]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Callable[P, None]: ...
 
 
 class App:
@@ -149,7 +168,8 @@ class App:
 
         Without `key`, the function takes a Kafka message or the batch of one poll. Of a batch it
         gets only the messages that have not taken effect, and is not called if there are none.
-        A batch's result is not stored, and `on_failure` gets each failing message by itself.
+        A batch's result is not stored, so a redelivered batch returns None, whatever the function's
+        annotation says. `on_failure` gets each failing message by itself.
         A batch is not split if another argument may hold data of its messages: a partial redelivery
         can then raise `KeyReusedError`, and a failure bypasses `on_failure`. A number that `same`
         compares is passed whole to each part, so compute totals inside the function.
@@ -366,13 +386,22 @@ class App:
         outbox.stage(new_message(topic, value, key, headers), "app.publish")
         outbox.has_messages = True
 
+    # The first three are those of `_AfterCommitDecorator`.
     @overload
-    def after_commit(self, function: Callable[P, R], /) -> Callable[P, R]: ...
+    def after_commit(self, function: Callable[P, _Unknown], /) -> Callable[P, Any]: ...
+
+    @overload
+    def after_commit(  # type: ignore[overload-overlap]  # the first match is meant to win
+        self, function: Callable[P, _Awaitable], /
+    ) -> Callable[P, Coroutine[Any, Any, None]]: ...
+
+    @overload
+    def after_commit(self, function: Callable[P, R], /) -> Callable[P, None]: ...
 
     @overload
     def after_commit(
         self, /, *, name: str | None = ..., retry_for: float = ..., lease: float = ...
-    ) -> Callable[[Callable[P, R]], Callable[P, R]]: ...
+    ) -> _AfterCommitDecorator: ...
 
     def after_commit(
         self,

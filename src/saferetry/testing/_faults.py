@@ -5,9 +5,9 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
 from pymongo.errors import AutoReconnect
 
@@ -25,6 +25,12 @@ from saferetry._identity.call import CallIdentity
 from saferetry._transaction.base import Transaction
 from saferetry._transaction.outside import running_left_transactions, write_observers
 from saferetry.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from confluent_kafka import Message
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 
 @contextmanager
@@ -54,6 +60,15 @@ def lose_reply(client: AnyClient, times: int = 2) -> Iterator[None]:
     with intercept_replies(client, drop_reply):
         yield
     assert lost, "no reply was lost: this client sent no write to a server"
+
+
+# A topic's handler is called with messages, although it may declare the type of their payload.
+@overload
+def deliver_twice(handler: Callable[..., R], message: Message | Sequence[Message], /) -> R: ...
+
+
+@overload
+def deliver_twice(handler: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R: ...
 
 
 def deliver_twice(handler: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
