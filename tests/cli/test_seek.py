@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from unittest import mock
 
 import pytest
-from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka import Consumer, KafkaError, KafkaException
 from pymongo.write_concern import WriteConcern
 
 from saferetry import App
@@ -15,8 +15,10 @@ from tests.cli.runner import run_cli
 from tests.cli.shop_commands import async_app, cli, produce_singly, store_offset, text_of
 from tests.consumer.test_dead_letters import produce
 from tests.consumer.test_start import OUR_METADATA, TOOL_METADATA, commit_offset, mock_shop
-from tests.support import eventually
+from tests.consumer.test_start import store_offset as store_mock_offset
+from tests.support import PATIENCE, eventually
 from tests.support.driving import short_heartbeats
+from tests.support.group import group_client, use_consumer
 
 __all__ = ["async_app", "cli", "mock_shop", "short_heartbeats"]
 
@@ -296,3 +298,78 @@ def test_name_with_a_colon_is_still_a_name(shop, mongod):
     shop.consume(app)
     seek(shop, mongod, "--from", "1", "--yes", command=f"saferetry seek {app.name} {shop.name}")
     assert shop.stored_offsets == {0: 1}
+
+
+def refuse_commits(monkeypatch, *, after=0):
+    """Refuse commits as a group with members does, and give the command no time to wait."""
+
+    class Refused(Consumer):
+        accepted = after
+
+        def commit(self, **arguments):
+            if Refused.accepted:
+                Refused.accepted -= 1
+                return super().commit(**arguments)
+            return [mock.Mock(error=KafkaError(KafkaError.UNKNOWN_MEMBER_ID))]
+
+    use_consumer(monkeypatch, Refused)
+    monkeypatch.setattr("saferetry._consumer.admin.seek.ask_patiently", lambda request: request())
+
+
+@pytest.mark.parametrize(("stored", "metadata"), [(3, TOOL_METADATA), (6, ""), (9, "")])
+def test_rewind_that_a_foreign_offset_would_undo_changes_nothing(
+    mock_shop, mongod, monkeypatch, stored, metadata
+):
+    store_mock_offset(mock_shop, stored)
+    commit_offset(mock_shop, 6, metadata)
+    refuse_commits(monkeypatch)
+    result = seek(mock_shop, mongod, "--from", "2", "--partition", "0", "--yes")
+    assert "nothing was changed" in str(result.exception)
+    assert mock_shop.stored_offsets == {0: stored}
+
+
+def test_commit_that_is_refused_only_after_the_move_is_reported(mock_shop, mongod, monkeypatch):
+    commit_offset(mock_shop, 6, TOOL_METADATA)
+    refuse_commits(monkeypatch, after=1)
+    result = seek(mock_shop, mongod, "--from", "2", "--partition", "0", "--yes")
+    assert f"later offset of {mock_shop.name}/0" in str(result.exception)
+    assert "now continues" not in result.output
+
+
+@pytest.mark.parametrize(("committed", "metadata"), [(6, OUR_METADATA), (2, TOOL_METADATA)])
+def test_refused_commit_is_no_error_if_a_worker_will_start_at_the_target(
+    mock_shop, mongod, monkeypatch, committed, metadata
+):
+    store_mock_offset(mock_shop, 6)
+    commit_offset(mock_shop, committed, metadata)
+    refuse_commits(monkeypatch)
+    assert seek(mock_shop, mongod, "--from", "2", "--partition", "0", "--yes").exit_code == 0
+    assert mock_shop.stored_offsets == {0: 2}
+
+
+def test_plan_counts_from_a_later_foreign_offset(mock_shop, mongod):
+    store_mock_offset(mock_shop, 2)
+    commit_offset(mock_shop, 8, TOOL_METADATA)
+    output = text_of(seek(mock_shop, mongod, "--from", "5", "--partition", "0", answer="n\n"))
+    assert f"has moved the group's offset of {mock_shop.name}/0 to 8" in output
+    assert "About 3 messages will be reprocessed and 0 skipped" in output
+
+
+@pytest.mark.apache_kafka
+def test_rewind_waits_for_the_end_of_a_plain_consumers_membership(shop, mongod, monkeypatch):
+    shop.produce(range(5))
+    with group_client(shop, **{"auto.offset.reset": "earliest"}) as plain:
+        plain.subscribe([shop.name])
+        assert len(plain.consume(5, PATIENCE)) == 5
+        plain.commit(asynchronous=False)
+        with monkeypatch.context() as impatient:
+            impatient.setattr("saferetry._consumer.admin.reading.REQUEST_TIMEOUT", 0.5)
+            refused = seek(shop, mongod, "--from", "2", "--yes")
+        assert "session.timeout.ms" in str(refused.exception)
+        assert shop.stored_offsets == {}
+
+    assert seek(shop, mongod, "--from", "2", "--yes").exit_code == 0
+    app = shop.app()
+    shop.add_insert_handler(app)
+    shop.consume(app)
+    assert shop.effects == [*"234"]

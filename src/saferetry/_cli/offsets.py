@@ -25,7 +25,7 @@ from saferetry._cli.options import (
     load_kafka_config,
     parse_time,
 )
-from saferetry._cli.seek_plan import explain_seek, note_other_clusters
+from saferetry._cli.seek_plan import explain_seek, note_later_commits, note_other_clusters
 from saferetry._consumer.offsets.store import offsets_collection, progress_of
 from saferetry._driver.types import AnyClient
 from saferetry._kafka.messages import offset_of
@@ -107,6 +107,7 @@ def seek(
             if store.refusal is not None:
                 output.note(f"{store.refusal.finding(str(store), store.next_offset)}.")
         note_other_clusters(selected)
+        note_later_commits(selected)
         if not where:
             _print_positions(selected, {})
             return
@@ -165,6 +166,7 @@ def skip(
     known = positions(records.client, records.database, app.name, topic, settings)
     selected = [each for each in known if each.store.partition == partition]
     require(selected, f"{topic!r} has no partition {partition}")
+    note_later_commits(selected)
     store = selected[0].store
     skipper = Skipper(selected[0], records, settings, destination)
     if through is None:

@@ -28,10 +28,21 @@ def note_other_clusters(positions: Iterable[Position]) -> None:
                 output.note(f"{position.store} {_progress_in(document)}")
 
 
+def note_later_commits(positions: Iterable[Position]) -> None:
+    """Say where a worker would not start at the stored offset."""
+    for position in positions:
+        if position.start != position.next:
+            output.note(
+                f"Another consumer or a tool has moved the group's offset of {position.store} to "
+                f"{position.start}. A worker that starts goes on from there, so the messages "
+                "before it may have been processed."
+            )
+
+
 def explain_seek(targets: Mapping[Position, int], registry: Registry | None) -> str:
     """Print what moving to these offsets sets off, and return the question to ask."""
     distances = [
-        target - (position.next or 0)
+        target - (position.start or 0)
         for position, target in targets.items()
         if position.is_comparable
     ]

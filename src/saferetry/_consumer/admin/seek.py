@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 
-from confluent_kafka import KafkaException, TopicPartition
+from confluent_kafka import Consumer, KafkaException, TopicPartition
 
 from saferetry._base import clock
 from saferetry._base.steps import Steps
 from saferetry._base.validation import require
 from saferetry._consumer.admin.reading import ask_patiently, read_partition
-from saferetry._consumer.offsets.assignment import tagged_offset
+from saferetry._consumer.offsets.assignment import is_foreign, tagged_offset
 from saferetry._consumer.offsets.choice import is_from_cluster
+from saferetry._consumer.offsets.presence import is_running
 from saferetry._consumer.offsets.store import Document, OffsetStore, offsets_collection, progress_of
 from saferetry._consumer.offsets.topic_offsets import TopicOffsets
 from saferetry._driver.types import AnyClient, AnyCollection
@@ -25,6 +26,11 @@ from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.messages import offset_of
 from saferetry._runtime.blocking import StepRunner, step_runner_for
 from saferetry.errors import SafeRetryError
+
+_REMEDY_FOR_REFUSAL = (
+    "Stop the group's consumers and wait for their session.timeout.ms. Before you start a worker, "
+    "repeat the command"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +44,9 @@ class Position:
         end: The offset that the next produced message will get.
         committed: The consumer group's offset in Kafka, if it has one.
         run_steps: Runs the store's operations.
+        collection: The offsets collection.
         elsewhere: The partition's offsets on other clusters.
+        is_committed_foreign: Whether `committed` is from a tool or another kind of consumer.
     """
 
     store: OffsetStore
@@ -47,13 +55,22 @@ class Position:
     end: int
     committed: int | None
     run_steps: StepRunner
+    collection: AnyCollection = field(compare=False)
     elsewhere: Sequence[Document] = field(default=(), compare=False)
+    is_committed_foreign: bool = False
 
     @property
     def next(self) -> int | None:
         """The first unprocessed offset, or None if the app has never consumed the partition."""
         stored = self.store.next_offset
         return self.committed if stored is None else stored
+
+    @property
+    def start(self) -> int | None:
+        """The offset at which a worker would start. It follows a later one that is foreign."""
+        if self.is_committed_foreign:
+            return max(self.next or 0, self.committed or 0)
+        return self.next
 
     @property
     def is_comparable(self) -> bool:
@@ -101,15 +118,27 @@ def positions(
         collection = offsets_collection(client, database)
         cluster = describe_cluster(kafka, [topic])
         offsets = TopicOffsets(collection, app, topic, cluster)
+        # Kafka is read first: an offset is always stored before it is committed.
+        commits = _ask_about(partitions, consumer.committed)
         run_steps(offsets.load())
         foreign = run_steps(_offsets_elsewhere(collection, app, topic, cluster))
-        for committed in _ask_about(partitions, consumer.committed):
+        for committed in commits:
             store = run_steps(offsets.open(committed.partition))
             watermarks = partial(consumer.get_watermark_offsets, committed, timeout=REQUEST_TIMEOUT)
             earliest, end = ask_patiently(watermarks)
             committed_offset = committed.offset if committed.offset >= 0 else None
             elsewhere = [each for each in foreign if each["_id"]["partition"] == store.partition]
-            yield Position(store, offsets, earliest, end, committed_offset, run_steps, elsewhere)
+            yield Position(
+                store,
+                offsets,
+                earliest,
+                end,
+                committed_offset,
+                run_steps,
+                collection,
+                elsewhere,
+                is_committed_foreign=is_foreign(committed, store),
+            )
     except KafkaException as exc:
         raise SafeRetryError(f"Kafka: {exc.args[0].str()}") from exc
     finally:
@@ -134,15 +163,15 @@ def _ask_about(
     partitions: list[TopicPartition], look_up: Callable[..., list[TopicPartition]]
 ) -> list[TopicPartition]:
     """Return an answer for each partition. The error of one counts as that of the request."""
+    return ask_patiently(lambda: _checked(look_up(partitions, timeout=REQUEST_TIMEOUT)))
 
-    def request() -> list[TopicPartition]:
-        answers = look_up(partitions, timeout=REQUEST_TIMEOUT)
-        for answer in answers:
-            if answer.error is not None:
-                raise KafkaException(answer.error)
-        return answers
 
-    return ask_patiently(request)
+def _checked(answers: list[TopicPartition]) -> list[TopicPartition]:
+    """Return the answers, or raise the first error among them."""
+    for answer in answers:
+        if answer.error is not None:
+            raise KafkaException(answer.error)
+    return answers
 
 
 def resolve_targets(
@@ -200,8 +229,72 @@ def set_offsets(
     A move that was planned forward never goes back. A running consumer may have passed its target
     in the meantime, and would then process messages twice.
 
-    Without the commit, the old offset in Kafka could be mistaken for a later reset by a tool.
+    A worker that starts follows a later offset that someone else has committed to Kafka, so the
+    commit must replace such an offset. Otherwise it may fail, as it does while a worker is running,
+    which then commits for itself.
+
+    Raises:
+        SafeRetryError: Kafka keeps an offset that would undo the move.
     """
+    with closing(clients.offsets_client(kafka, app)) as consumer:
+        try:
+            contested = ask_patiently(partial(_check_replaceable, consumer, targets))
+        except KafkaException as exc:
+            raise SafeRetryError(
+                f"nothing was changed: Kafka does not let this command set the offsets of the "
+                f"group {app!r} ({exc.args[0].name()}), and a worker would follow a later one that "
+                f"another consumer or a tool has committed. {_REMEDY_FOR_REFUSAL}"
+            ) from exc
+
+        moved = _store_offsets(targets)
+        commits = [tagged_offset(position.store, targets[position]) for position in moved]
+        try:
+            if commits:
+                _checked(consumer.commit(offsets=commits, asynchronous=False))
+        except KafkaException as exc:
+            if at_risk := sorted(str(position.store) for position in moved & contested):
+                raise SafeRetryError(
+                    f"the new offsets are stored, but Kafka has not taken them "
+                    f"({exc.args[0].name()}), so a worker would follow the group's later offset "
+                    f"of {', '.join(at_risk)}. {_REMEDY_FOR_REFUSAL} for those partitions"
+                ) from exc
+    return moved
+
+
+def _check_replaceable(consumer: Consumer, targets: Mapping[Position, int]) -> set[Position]:
+    """Return the positions whose foreign offset in Kafka lies beyond their target.
+
+    Raises:
+        KafkaException: Those offsets are unknown, or Kafka refuses to have them committed again.
+    """
+    by_partition = {
+        TopicPartition(each.store.topic, each.store.partition): each for each in targets
+    }
+    contested = {}
+    for committed in _checked(consumer.committed(list(by_partition), timeout=REQUEST_TIMEOUT)):
+        position = by_partition[committed]
+        is_later = committed.offset > targets[position] and is_foreign(committed, position.store)
+        if is_later and not position.run_steps(_has_lost_its_tag(committed, position)):
+            contested[position] = committed
+    if contested:
+        _checked(consumer.commit(offsets=list(contested.values()), asynchronous=False))
+    return set(contested)
+
+
+def _has_lost_its_tag(committed: TopicPartition, position: Position) -> Steps[bool]:
+    """Return whether an offset is a running worker's, on a broker that stores no metadata.
+
+    On any other broker, that worker would have tagged it.
+    """
+    if committed.metadata or not (yield from is_running(position.collection, position.store.app)):
+        return False
+    yield from position.topic_offsets.load()
+    stored = position.topic_offsets.peek(committed.partition).next_offset
+    return stored is not None and committed.offset <= stored
+
+
+def _store_offsets(targets: Mapping[Position, int]) -> set[Position]:
+    """Store the offsets in MongoDB, and return the positions that were set."""
     for offsets, run_steps in {each.topic_offsets: each.run_steps for each in targets}.items():
         run_steps(offsets.leave_other_clusters())
 
@@ -213,9 +306,4 @@ def set_offsets(
             moved.add(position)
         elif position.run_steps(store.move_forward(offset)):
             moved.add(position)
-
-    if commits := [tagged_offset(position.store, targets[position]) for position in moved]:
-        # Kafka rejects the commit while a consumer is running, but that one then commits it itself.
-        with closing(clients.offsets_client(kafka, app)) as consumer, suppress(KafkaException):
-            consumer.commit(offsets=commits, asynchronous=False)
     return moved

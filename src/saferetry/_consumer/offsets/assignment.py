@@ -35,6 +35,11 @@ def tagged_offset(store: OffsetStore, offset: int) -> TopicPartition:
     return TopicPartition(store.topic, store.partition, offset, metadata=tag)
 
 
+def is_foreign(committed: TopicPartition, store: OffsetStore) -> bool:
+    """Return whether a tool or another kind of consumer has committed the group's offset."""
+    return _is_usable(committed, store) and not _is_ours(committed, store)
+
+
 class StartResolver:
     """Gives assigned partitions their stored offsets, in a few requests for all of them.
 
@@ -116,8 +121,7 @@ class StartResolver:
     def _follow_external_reset(self, store: OffsetStore, committed: TopicPartition) -> bool:
         """Adopt a later offset that someone else has committed; return False if that is unknown."""
         stored = store.loaded_position.offset
-        is_foreign = _is_usable(committed, store) and not _is_ours(committed, store)
-        if not is_foreign or committed.offset == stored:
+        if not is_foreign(committed, store) or committed.offset == stored:
             return True
         if self._keeps_metadata is None:
             self._keeps_metadata = bool(committed.metadata) or self._probe_metadata(committed)
