@@ -7,7 +7,9 @@ import pymongo
 import pytest
 from pymongo.errors import ServerSelectionTimeoutError
 
+from saferetry._cli.doctor import examine
 from saferetry._cli.main import main
+from saferetry.errors import ConfigurationError
 from tests.cli.runner import run_cli
 from tests.support import Mongod, app_name, fail_command
 from tests.support.driving import short_heartbeats
@@ -243,3 +245,35 @@ def test_configuration_error_is_reported_without_a_traceback(monkeypatch):
     monkeypatch.setenv("SAFERETRY_RETRY_MS", "soon")
     with pytest.raises(SystemExit, match="saferetry: .*SAFERETRY_RETRY_MS"):
         main()
+
+
+async def report(*_):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_refused"),
+    [
+        ({"on_commit": print, "stats_cb": print}, False),
+        ({"partition.assignment.strategy": "range", "enable.auto.commit": True}, False),
+        ({"group.protocol": "consumer", "session.timeout.ms": 10_000}, True),
+        ({"max.poll.interval.ms": 1_000}, True),
+        ({"auto.offset.reset": "first"}, True),
+        ({"error_cb": report}, True),
+    ],
+)
+def test_doctor_and_worker_agree_on_kafkas_settings(shop, settings, is_refused):
+    settings = {"bootstrap.servers": shop.kafka.address, **settings}
+    *_, finding = examine("not a URI:", kafka=settings)
+    assert (finding.topic, finding.is_wrong) == ("kafka", is_refused)
+
+    app = shop.app()
+    shop.add_insert_handler(app, dead_letters=shop.dead)
+    if is_refused:
+        with pytest.raises(ConfigurationError) as raised:
+            app.run(settings)
+        assert str(raised.value) == finding.found
+    else:
+        shop.produce(["order"])
+        shop.consume(app, **settings)
+        assert shop.effects == ["order"]

@@ -32,13 +32,14 @@ from saferetry._health.model import AppReport
 from saferetry._health.problems import Problem, consumer_problems, outbox_problems
 from saferetry._health.stored import StoredState
 from saferetry._idempotency.store import COLLECTION as RECORDS_COLLECTION
+from saferetry._kafka.config import KafkaConfig
 from saferetry._outbox.store import COLLECTION as OUTBOX_COLLECTION
 from saferetry._retry.client_state import state_of
 from saferetry._retry.deadlines.max_time import WAIT_GROWTH
 from saferetry._retry.loop import MIN_SOCKET_TIMEOUTS
 from saferetry._transaction.budget import contention_limit
 from saferetry.client import MongoClient, claim_timeout_warning
-from saferetry.errors import SafeRetryError
+from saferetry.errors import ConfigurationError, SafeRetryError
 
 _Document = dict[str, Any]
 
@@ -512,7 +513,7 @@ def _count_targeted_shards(database: Database[_Document], collection: str, query
     return len(explanation["queryPlanner"]["winningPlan"].get("shards", ()))
 
 
-def _check_kafka(config: Mapping[str, object]) -> Finding:
+def _check_kafka(settings: Mapping[str, object]) -> Finding:
     with extra("kafka"):
         from confluent_kafka import KafkaException  # noqa: PLC0415 - optional dependency
 
@@ -520,8 +521,15 @@ def _check_kafka(config: Mapping[str, object]) -> Finding:
         from saferetry._kafka.cluster import check_login  # noqa: PLC0415 - optional dependency
 
     try:
-        check_login(config)
-        with clients.diagnostic_admin(config) as admin:
+        # The doctor does not know the app, whose name is the only valid `group.id`.
+        config = KafkaConfig(str(settings.get("group.id", "saferetry-doctor")), settings)
+        _build_workers_clients(config)
+    except ConfigurationError as exc:
+        change = "correct the Kafka settings, which a worker would refuse"
+        return Finding("kafka", str(exc), change, is_wrong=True)
+    try:
+        check_login(config.settings)
+        with clients.diagnostic_admin(config.settings) as admin:
             cluster = admin.list_topics(timeout=_TIMEOUT_SECONDS)
     except (KafkaException, SafeRetryError) as exc:
         return Finding(
@@ -535,6 +543,18 @@ def _check_kafka(config: Mapping[str, object]) -> Finding:
         f"cluster {cluster.cluster_id}, brokers: {len(cluster.brokers)}, "
         f"topics: {len(cluster.topics)}",
     )
+
+
+def _build_workers_clients(config: KafkaConfig) -> None:
+    """Let each client of a worker judge the settings, without connecting."""
+    from saferetry._kafka import clients  # noqa: PLC0415 - optional dependency
+    from saferetry._outbox.relay.producer import check_settings  # noqa: PLC0415 - optional
+
+    offline = config.offline()
+    offline.settings["error_cb"] = lambda _error: None  # the lack of brokers is no news
+    clients.group_consumer(offline, {}, on_commit=lambda *_: None).close()
+    clients.dead_letter_producer(offline).close()
+    check_settings(offline)
 
 
 def _report_facts(uri: str, database: str, versions: str) -> Finding:

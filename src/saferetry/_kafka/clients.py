@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar, cast
 
@@ -14,7 +16,7 @@ from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import Consumer, Producer
 
 from saferetry._kafka.config import KafkaConfig
-from saferetry._kafka.errors import TokenUnavailableError
+from saferetry._kafka.errors import TokenUnavailableError, is_transient_kafka_error
 from saferetry._kafka.logs import librdkafka_log
 from saferetry.errors import ConfigurationError
 
@@ -25,6 +27,10 @@ _AdminSettings = dict[str, str | int | float | bool]
 
 # Other clients refuse `on_commit`, and their statistics would pile up between their rare polls.
 _GROUP_CALLBACKS = ("on_commit", "stats_cb", "statistics.interval.ms")
+# A lookup of offsets queues behind the consumer's fetch, and times out after 10 s.
+_MAX_FETCH_WAIT_MS = 8_000
+
+_log = logging.getLogger("saferetry")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -175,6 +181,13 @@ _RECEIPT_READER = _Role(
     drops_group_callbacks=True,
 )
 
+_OFFSETS_CLIENT = _Role(
+    ignored=(
+        "allow.auto.create.topics",  # asking for a mistyped topic must not create it
+        "group.instance.id",  # it is a worker's, and a commit in its name would be fenced
+    )
+)
+
 _METADATA_ADMIN = _Role(
     overrides={
         "log_level": 0,  # librdkafka's log would only repeat the errors that are raised
@@ -193,6 +206,9 @@ def group_consumer(
     settings = _GROUP_CONSUMER.apply(config.settings)
     if config.uses_classic_protocol:
         settings = _CLASSIC_PROTOCOL.apply(settings)
+    if _waits_too_long(settings):
+        _log.warning("fetch.wait.max.ms is lowered to its limit of %d", _MAX_FETCH_WAIT_MS)
+        settings["fetch.wait.max.ms"] = _MAX_FETCH_WAIT_MS
     if "debug" not in settings:
         settings.setdefault("logger", librdkafka_log)
     return _build(Consumer, with_callback({**settings, **statistics}, "on_commit", on_commit))
@@ -200,7 +216,10 @@ def group_consumer(
 
 def dead_letter_producer(config: KafkaConfig) -> Producer:
     """Return a producer that reports each delivery, and never gives up on one."""
-    return _build(Producer, _DEAD_LETTER_PRODUCER.apply(config.settings))
+    settings = _DEAD_LETTER_PRODUCER.apply(config.settings)
+    if callable(on_error := settings.get("error_cb")):
+        settings["error_cb"] = _outlasting_outages(on_error)
+    return _build(Producer, settings)
 
 
 def dead_letter_reader(config: KafkaConfig) -> Consumer:
@@ -240,7 +259,7 @@ def receipt_reader(
 
 def offsets_client(settings: _Settings, app: str) -> Consumer:
     """Return a client that reads and sets the offsets of the app's group, without joining it."""
-    return _build(Consumer, {**settings, "group.id": app})
+    return _build(Consumer, {**_OFFSETS_CLIENT.apply(settings), "group.id": app})
 
 
 def metadata_admin(settings: _Settings, on_error: Callable[[KafkaError], None]) -> AdminClient:
@@ -250,8 +269,8 @@ def metadata_admin(settings: _Settings, on_error: Callable[[KafkaError], None]) 
 
 
 def diagnostic_admin(settings: _Settings) -> AdminClient:
-    """Return a client with exactly the user's settings, so that the doctor can try them."""
-    return _build(_new_admin, settings)
+    """Return a client that overrides none of the user's settings, for the doctor to try them."""
+    return _build(_new_admin, _Role(drops_group_callbacks=True).apply(settings))
 
 
 def with_callback(
@@ -266,6 +285,34 @@ def with_callback(
             user_callback(*arguments)
 
     return {**settings, name: call_both}
+
+
+def _waits_too_long(settings: _Settings) -> bool:
+    with suppress(ValueError):  # librdkafka judges what is no number
+        return float(str(settings.get("fetch.wait.max.ms", 0))) > _MAX_FETCH_WAIT_MS
+    return False
+
+
+def _outlasting_outages(on_error: Callable[[KafkaError], object]) -> Callable[[KafkaError], None]:
+    """Keep an `error_cb` from raising for a passing error of the dead-letter producer.
+
+    That client is polled only for a letter, so such an error may be long over. It also reports all
+    brokers as down when they merely close its idle connections. The consumer reports real outages.
+    """
+
+    def report(error: KafkaError) -> None:
+        try:
+            on_error(error)
+        except (Exception, SystemExit) as exc:
+            if not is_transient_kafka_error(error):
+                raise
+            _log.info(
+                "error_cb has raised %s for %s of the dead-letter producer, which reconnects",
+                type(exc).__name__,
+                error.name(),
+            )
+
+    return report
 
 
 def _new_admin(settings: dict[str, object]) -> AdminClient:

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import codecs
+import inspect
+import logging
 import re
 from collections.abc import Mapping
 from typing import Literal, cast
 
+from saferetry._base import clock
 from saferetry._base.secrets import conceal_kafka_settings
 from saferetry._base.validation import require
 from saferetry.errors import ConfigurationError
 from saferetry.settings import KAFKA_PREFIX
 
 _DEFAULT_MAX_POLL_INTERVAL_MS = 300_000
+_UNUSED_TOKEN_LIFETIME = 3600.0  # seconds
 _BROKER_SETTINGS = ("bootstrap.servers", "metadata.broker.list", "test.mock.num.brokers")
 _PROPERTY = re.compile(r"([\w.]+)\s*[=:]\s*(.*)")
+_QUOTED_OR_COMMENTED = re.compile(r"""(["']).*\1|(.*\s)?[#;]\s.*|.*\s#.*""")
 
 OffsetReset = Literal["earliest", "latest", "error"]
 _OFFSET_RESETS: dict[str, OffsetReset] = {
@@ -26,6 +31,8 @@ _OFFSET_RESETS: dict[str, OffsetReset] = {
     "end": "latest",
     "error": "error",
 }
+
+_log = logging.getLogger("saferetry")
 
 
 class KafkaConfig:
@@ -39,8 +46,8 @@ class KafkaConfig:
         max_poll_interval: `max.poll.interval.ms`, in seconds.
 
     Raises:
-        ConfigurationError: `group.id` differs from the app's name, or one of the settings above is
-            invalid.
+        ConfigurationError: `group.id` differs from the app's name, one of the settings above is
+            invalid, or a callback is async.
     """
 
     def __init__(self, app: str, kafka: str | Mapping[str, object]) -> None:
@@ -49,6 +56,13 @@ class KafkaConfig:
         settings = conceal_kafka_settings(settings)
         # The binding's older way to give topic settings would win over the overrides.
         settings.update(cast("Mapping[str, object]", settings.pop("default.topic.config", {})))
+        if "topic.auto.offset.reset" in settings:  # librdkafka's other name for it
+            settings.setdefault("auto.offset.reset", settings.pop("topic.auto.offset.reset"))
+        for name, value in settings.items():
+            require(
+                not _is_async(value),
+                f"the Kafka setting {name} is async, so it would never run: define it with def",
+            )
         group = settings.setdefault("group.id", app)
         if group != app:
             raise ConfigurationError(
@@ -80,6 +94,18 @@ class KafkaConfig:
             'the Kafka settings name no broker: pass "host:port", or set bootstrap.servers',
         )
 
+    def offline(self) -> KafkaConfig:
+        """Return these settings for clients that only check them, and connect to nothing."""
+        settings = {**self.settings, "bootstrap.servers": "", "metadata.broker.list": ""}
+        if callable(settings.get("oauth_cb")):  # an outage of the token service is no wrong setting
+            expiry = clock.since_epoch() + _UNUSED_TOKEN_LIFETIME
+            settings["oauth_cb"] = lambda _config: ("unused", expiry)
+        return KafkaConfig(self.app, settings)
+
+
+def _is_async(value: object) -> bool:
+    return callable(value) and any(map(inspect.iscoroutinefunction, (value, type(value).__call__)))
+
 
 def has_login(settings: Mapping[str, object]) -> bool:
     """Return whether the settings use SASL or TLS."""
@@ -103,6 +129,8 @@ def _setting_for(variable: str) -> str:
 def parse_properties(content: bytes, source: str) -> dict[str, str]:
     """Return the settings in a file of `name=value` lines, as any editor may have saved it.
 
+    A value is the rest of its line, because a password may contain quotes or `#`.
+
     Args:
         content: the file's bytes.
         source: the file's name, for errors. These never quote a value, which may be a secret.
@@ -120,5 +148,9 @@ def parse_properties(content: bytes, source: str) -> dict[str, str]:
         require("\N{REPLACEMENT CHARACTER}" not in line, f"{place}: save the file as UTF-8")
         if (match := _PROPERTY.fullmatch(line)) is None:
             raise ConfigurationError(f"{place}: expected name=value")
+        if _QUOTED_OR_COMMENTED.fullmatch(match[2]):
+            _log.warning(
+                "%s: quotes and comments count as part of the value. Remove any that are not", place
+            )
         settings[match[1]] = match[2]
     return settings

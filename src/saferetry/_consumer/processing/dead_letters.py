@@ -31,6 +31,7 @@ _ANY_PARTITION = -1  # the producer chooses, by the key
 # Retention counts from a letter's timestamp, so one with an old timestamp could be deleted at once.
 _MAX_TIMESTAMP_AGE = 3600.0  # seconds
 _CURRENT_TIME = 0  # as the timestamp to produce with
+_INVALID_RECORD_CODES = (KafkaError.INVALID_RECORD, KafkaError.INVALID_MSG)  # the latter before 2.4
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +89,18 @@ def parse_letter(letter: Message) -> StoredDeadLetter | None:
     return StoredDeadLetter(added[_APP], added.get(_ERROR, "unknown"), message, added.get(_REASON))
 
 
+def _remedy_for(rejection: KafkaError, message: Message) -> str:
+    if message.key() is None and rejection.code() in _INVALID_RECORD_CODES:
+        return (
+            "It has no key, which a compacted topic requires: turn compaction off with "
+            "cleanup.policy=delete, because it also deletes letters that share a key"
+        )
+    return (
+        "If it is too large, raise that topic's max.message.bytes, and message.max.bytes "
+        "if you pass it to app.run. If the broker lacks gzip, set compression.type=none"
+    )
+
+
 class DeadLetterSink(Protocol):
     """Where a partition sends its failed messages."""
 
@@ -130,8 +143,7 @@ class DeadLetterProducer:
             raise SafeRetryError(
                 f"{origin_of(message)} failed, and the dead-letter topic {topic!r} rejected it "
                 f"({report.name()}). The consumer will resend it at its next start. "
-                "If it is too large, raise that topic's max.message.bytes, and message.max.bytes "
-                "if you pass it to app.run. If the broker lacks gzip, set compression.type=none"
+                + _remedy_for(report, message)
             )
         return report
 

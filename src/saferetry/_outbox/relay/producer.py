@@ -361,8 +361,4 @@ def _can_resume(exc: BaseException) -> bool:
 
 def check_settings(config: KafkaConfig) -> None:
     """Raise `ConfigurationError` now for a setting that would end the run at its first message."""
-    # Without brokers, the clients connect to nothing.
-    offline = {**config.settings, "bootstrap.servers": "", "metadata.broker.list": ""}
-    if callable(offline.get("oauth_cb")):  # an outage of the token service is no wrong setting
-        offline["oauth_cb"] = lambda _config: ("unused", clock.since_epoch() + _REQUEST_TIMEOUT)
-    TransactionalProducer(KafkaConfig(config.app, offline), "check", on_wait=lambda _: None).close()
+    TransactionalProducer(config.offline(), "check", on_wait=lambda _: None).close()
