@@ -92,3 +92,41 @@ def test_a_malformed_file_of_settings_is_not_kept(tmp_path):
     with pytest.raises(ConfigurationError, match="line 2") as raised:
         find_kafka_config("kafka.properties")
     assert frames_with_password(raised.value) == []
+
+
+@pytest.mark.parametrize(
+    "uri",
+    [
+        f"mongodb://shop:{PASSWORD}@127.0.0.1:1/shop",
+        f"mongodb://shop:a '\\/@\"{PASSWORD}@127.0.0.1:1/shop\r",
+        f"mongodb://127.0.0.1:1/shop?tlsCertificateKeyFilePassword={PASSWORD}",
+    ],
+    ids=["login", "unescaped", "option"],
+)
+@pytest.mark.parametrize(
+    "command",
+    [
+        "URI",
+        "status URI",
+        "status APP URI",
+        f"seek APP URI --kafka {NO_KAFKA}",
+        f"seek APP orders --from=URI --kafka {NO_KAFKA}",
+    ],
+)
+def test_a_misplaced_uri_is_not_printed(project, command, uri):
+    source = (
+        f"app = App(__name__, MongoClient({NO_MONGODB!r}))\napp.topic('orders')(lambda m: None)"
+    )
+    words = command.replace("APP", f"{project.module(source)}:app").split()
+    status, out, err = project.main(*(word.replace("URI", uri) for word in words))
+    assert status
+    assert "mongodb://<secret>" in err or "with --uri" in err
+    assert PASSWORD not in out + err
+
+
+def test_a_worker_that_gets_a_uri_for_its_app_does_not_log_it(project):
+    uri = f"mongodb://shop:{PASSWORD}@127.0.0.1:1/shop"
+    with project.worker("run", uri, SAFERETRY_ERROR_DETAILS="true") as worker:
+        assert worker.wait() == 2
+    assert "with --uri" in worker.log
+    assert PASSWORD not in worker.log

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import sys
 import traceback
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import wraps
 from typing import ParamSpec, TypeVar, cast
 
@@ -16,6 +16,8 @@ T = TypeVar("T")
 
 # All of librdkafka's settings for logins, so that one which it adds later is hidden too.
 _KAFKA_LOGIN = re.compile(r"^(sasl|ssl|https)[._]|password|secret|user\.info")
+# A URI with a login, or with options such as `tlsCertificateKeyFilePassword`.
+_URI_WITH_SECRETS = re.compile(r"://.*[@=].*", re.DOTALL)
 
 
 class Secret(str):
@@ -38,6 +40,15 @@ def conceal_kafka_settings(settings: Mapping[str, object]) -> dict[str, object]:
 def conceal_run_argument(kafka: T) -> T:
     """Return the `kafka` argument of a run with its logins concealed, whatever its type."""
     return cast("T", conceal_kafka_settings(kafka)) if isinstance(kafka, Mapping) else kafka
+
+
+def conceal_uris(text: str, arguments: Iterable[str]) -> str:
+    """Return the text without the URIs among these arguments that may contain a password."""
+    for argument in arguments:
+        if uri := _URI_WITH_SECRETS.search(argument.strip()):
+            for quoted in (repr(uri[0])[1:-1], uri[0]):
+                text = text.replace(quoted, "://<secret>")
+    return text
 
 
 def handles_secrets(function: Callable[P, T]) -> Callable[P, T]:

@@ -9,6 +9,7 @@ from bson.errors import BSONError
 from pymongo.errors import PyMongoError, ServerSelectionTimeoutError
 
 from saferetry._base.logins import rejection_in
+from saferetry._base.secrets import conceal_uris
 from saferetry._cli.output import escape
 from saferetry._demo.process import LabError
 from saferetry.errors import SafeRetryError
@@ -33,7 +34,7 @@ def is_expected(error: Exception) -> bool:
 
 
 def describe(error: Exception) -> str:
-    """Return the cause in one line, without control characters."""
+    """Return the cause in one line, without control characters or a URI's password."""
     if isinstance(error, UsageError):
         text = error.format_message()
     elif rejection := rejection_in(error):
@@ -45,6 +46,7 @@ def describe(error: Exception) -> str:
         text = f"Kafka: {error.args[0].str()}"
     else:
         text = str(error) or type(error).__name__
+    text = conceal_uris(text, sys.argv)  # an error about a misplaced argument quotes it
     return escape(" ".join(line.strip() for line in text.split("\n")))
 
 

@@ -245,6 +245,11 @@ def _resolve(reference: str) -> object:
     if (directory := str(Path.cwd())) not in sys.path:
         sys.path.insert(0, directory)
     require(
+        "://" not in reference,  # it is not quoted, because it may contain a password
+        "a URI stands in the place of the app: write module:variable, such as orders.service:app, "
+        f"and pass the URI with --uri or in {URI_VARIABLE}",
+    )
+    require(
         re.fullmatch(r"[\w.]+(:[\w.]+)?", reference) and ".py:" not in reference,
         f"cannot import {reference!r}: write module:variable, such as orders.service:app",
     )
