@@ -11,6 +11,7 @@ from pymongo import WriteConcern
 
 from saferetry import App, MongoClient
 from saferetry._base.steps import run
+from saferetry._outbox.calls.parked import find_parked
 from saferetry._outbox.relay.lease import Lease
 from saferetry._outbox.relay.pending import PendingMessages
 from saferetry._outbox.relay.spans import Place, Span
@@ -172,6 +173,32 @@ def test_the_backlog_is_counted_without_reading_it(app, database):
         assert app.retry_parked() == 0
     assert collections_of(operations) == {"outbox"}
     assert excess(operations, "docsExamined") == []
+
+
+@pytest.mark.parametrize("is_parked_older", [True, False])
+def test_no_order_of_parked_and_waiting_calls_makes_a_report_read_both(
+    app, database, is_parked_older
+):
+    states = ["parked"] * BALLAST + ["due"] * 3 * BALLAST
+    database.saferetry_outbox.delete_many({})
+    database.saferetry_outbox.insert_many(
+        {"app": "shop", "id": "", "ts": Timestamp(1, n), "call": f"f{n % 5}", "attempts": 1}
+        | {state: PAST}
+        for n, state in enumerate(states if is_parked_older else reversed(states))
+    )
+    store = registry_of(app).outbox
+    with profiled(database) as operations:
+        assert run(report_on(store)).backlog["parked"] == len(run(find_parked(store))) == BALLAST
+    assert max(each["docsExamined"] for each in operations) <= BALLAST
+
+
+def test_calls_are_reported_without_their_index(app, database):
+    use_indexes_of_0_3(database.saferetry_outbox)
+    add_calls(database, "shop", "mail", parked=PAST)
+    store = registry_of(app).outbox
+    report = run(report_on(store))
+    assert (report.backlog["calls"], report.functions[0].count) == (1, 1)
+    assert report.backlog["parked"] == len(run(find_parked(store))) == BALLAST
 
 
 def test_handlers_consumers_and_their_commands_read_only_their_own(shop, database, expose):

@@ -23,7 +23,7 @@ from saferetry.errors import SafeRetryError
 from tests.cli.inspected import REFERENCE, async_client, expose
 from tests.cli.runner import run_cli
 from tests.cli.shop_commands import store_offset
-from tests.support import fail_command
+from tests.support import eventually, fail_command
 
 __all__ = ["async_client", "expose"]
 
@@ -335,3 +335,25 @@ def test_watch_outlasts_an_outage_and_ends_at_an_interrupt(monkeypatch, options,
     assert result.stdout.count(verdict) == 2
     assert "ServerSelectionTimeoutError" in result.stderr
     assert pauses == [5, 5, 5]
+
+
+def test_a_shared_dead_letter_topic_is_read_once(shop, app, monkeypatch):
+    names = [shop.name, f"{shop.name}.eu"]
+    shop.kafka.create_topic(names[1])
+
+    def refuse(message):
+        raise ValueError
+
+    for name in names:
+        app.topic(name, dead_letters=shop.dead)(refuse)
+        shop.kafka.produce(name, b"bad")
+    with shop.running(app):
+        eventually(
+            lambda: shop.db.saferetry_progress.count_documents({"next": 1, "dead": None}) == 2
+        )
+    kept = [each for each in shop.dead_letters(2) if names[1] not in str(each.headers())]
+    read_topic = Mock(return_value=kept)
+    monkeypatch.setattr("saferetry._consumer.admin.redrive.read_topic", read_topic)
+    lost = [topic["lost_letters"] for topic in status(shop)["topics"]]
+    assert lost == [[], [f"{names[1]}/0/0"]]
+    assert read_topic.call_count == 1

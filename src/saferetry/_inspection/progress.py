@@ -5,6 +5,7 @@ Offsets and failures come from MongoDB, and so are known while Kafka is down.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -56,6 +57,11 @@ class ProgressReader:
         topics = list(report.topics)
         if config is not None:
             topics = [self._complete(topic, config, cluster) for topic in topics]
+            lost = self._find_lost(topics, config, cluster)
+            topics = [
+                replace(topic, lost_letters=lost.get(topic.name, topic.lost_letters))
+                for topic in topics
+            ]
         return replace(report, topics=topics, kafka_errors=self._kafka_errors)
 
     @contextmanager
@@ -96,12 +102,25 @@ class ProgressReader:
                 topic = replace(
                     topic, partitions=self._partitions(topic, config, cluster, consumer)
                 )
-        if topic.letters.count and topic.dead_letter_topic in cluster.topics:
-            with self._noting_errors():
-                handler = self._topics[topic.name]
-                queue = DeadLetterQueue(self._app, self._records, [handler], config.settings)
-                topic = replace(topic, lost_letters=queue.find_lost())
         return topic
+
+    def _find_lost(
+        self, topics: Iterable[TopicReport], config: KafkaConfig, cluster: ClusterInfo
+    ) -> dict[str, list[str]]:
+        """Return each topic's lost letters, and read a shared dead-letter topic only once."""
+        sharing = defaultdict[str | None, list[str]](list)
+        for topic in topics:
+            if topic.letters.count and topic.dead_letter_topic in cluster.topics:
+                sharing[topic.dead_letter_topic].append(topic.name)
+        lost = {}
+        for names in sharing.values():
+            with self._noting_errors():
+                handlers = [self._topics[name] for name in names]
+                queue = DeadLetterQueue(self._app, self._records, handlers, config.settings)
+                origins = queue.find_lost()
+                for name in names:
+                    lost[name] = [origin for origin in origins if origin.startswith(f"{name}/")]
+        return lost
 
     def _partitions(
         self, topic: TopicReport, config: KafkaConfig, cluster: ClusterInfo, consumer: Consumer

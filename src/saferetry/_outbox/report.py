@@ -95,18 +95,17 @@ def measure(store: OutboxStore) -> Steps[Backlog]:
     collection = store.collection
     of_app = {"app": store.app}
     topics = yield from store.topics()
-    queues: list[Document] = [IS_CALL | IS_WAITING_CALL]
-    queues += [{"topic": topic} for topic in topics]
-    ages = []
-    for queue in queues:
-        head = yield partial(collection.find_one, {**of_app, **queue}, _TIME_ONLY, sort=store.order)
-        if head is not None:
-            ages.append(_age_of(head))
+    is_waiting_call = of_app | IS_CALL | IS_WAITING_CALL
+    find_head = partial(collection.find_one, projection=_TIME_ONLY, sort=store.order)
+    heads = [(yield from store.read_calls(partial(find_head, is_waiting_call)))]
+    for topic in topics:
+        heads.append((yield partial(find_head, of_app | {"topic": topic})))  # noqa: PERF401 - a comprehension cannot yield
+    count = collection.count_documents
     return Backlog(
-        messages=(yield partial(collection.count_documents, of_app | IS_MESSAGE)),
-        calls=(yield partial(collection.count_documents, of_app | IS_CALL | IS_WAITING_CALL)),
-        parked=(yield partial(collection.count_documents, of_app | IS_PARKED)),
-        oldest=max(ages, default=None),
+        messages=(yield partial(count, of_app | IS_MESSAGE)),
+        calls=(yield from store.read_calls(partial(count, is_waiting_call))),
+        parked=(yield from store.read_calls(partial(count, of_app | IS_PARKED))),
+        oldest=max((_age_of(head) for head in heads if head is not None), default=None),
     )
 
 
@@ -160,7 +159,8 @@ def _groups(store: OutboxStore, query: Document, group: Document) -> Steps[list[
         {"$group": {**group, "count": {"$sum": 1}}},
         {"$sort": {"_id": 1}},
     ]
-    cursor = yield partial(store.collection.aggregate, pipeline)
+    aggregate = partial(store.collection.aggregate, pipeline)
+    cursor = (yield from store.read_calls(aggregate)) if "call" in query else (yield aggregate)
     groups: list[Document] = yield cursor.to_list
     return groups
 

@@ -27,16 +27,19 @@ from __future__ import annotations
 
 import datetime as dt
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any
 
 from bson import ObjectId
 from pymongo import IndexModel
+from pymongo.errors import OperationFailure
 from pymongo.read_concern import ReadConcern
 from pymongo.read_preferences import ReadPreference
 from pymongo.write_concern import WriteConcern
 
 from saferetry._base import clock, own_collections
+from saferetry._base.error_codes import Code
 from saferetry._base.steps import Steps
 from saferetry._driver.binding import current_transaction
 from saferetry._driver.types import AnyClient, AnyCollection, AnySession, Document, in_session
@@ -55,7 +58,7 @@ IS_MESSAGE: dict[str, object] = {"topic": {"$gt": ""}}
 IS_HELD: dict[str, object] = {"held.last": {"$gte": 0}}
 IS_CALL: dict[str, object] = {"call": {"$gt": ""}}
 IS_WAITING_CALL: dict[str, object] = {"due": {"$gte": dt.datetime.fromtimestamp(0, dt.UTC)}}
-IS_PARKED: dict[str, object] = {**IS_CALL, "due": None, "topic": None}
+IS_PARKED: dict[str, object] = {**IS_CALL, "due": None}
 # This one reads the documents that it skips.
 IS_UNSENT: dict[str, object] = {"held": {"$exists": False}}
 
@@ -154,6 +157,19 @@ class OutboxStore(Destination):
         """Return the topics for which messages wait or are held."""
         is_waiting = {"app": self.app, **IS_MESSAGE}
         return (yield from _distinct(self.collection, "topic", is_waiting, session))
+
+    def read_calls(self, read: Callable[..., object]) -> Steps[Any]:
+        """Make a read whose filter has `IS_CALL`, and pass it the calls' index as `hint`.
+
+        The planner tries each index only on the first documents. If those happen to match, it
+        chooses the messages' index, and reads all of the app's items.
+        """
+        try:
+            return (yield partial(read, hint=_CALL_INDEX.document["key"]))
+        except OperationFailure as exc:
+            if exc.code != Code.BAD_VALUE:
+                raise
+        return (yield read)  # an outbox of release 0.3 lacks the index
 
     def add_call_index(self) -> Steps[None]:
         """Add the index that an outbox of release 0.3 lacks. No handler should wait for that."""

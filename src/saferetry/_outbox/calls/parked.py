@@ -9,6 +9,7 @@ from __future__ import annotations
 import datetime as dt
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from bson import ObjectId
 from pymongo import DeleteOne, UpdateOne
@@ -99,7 +100,8 @@ def _find(
     if function is not None:
         query["call"] = function
     arguments = ("args", "kwargs") if with_arguments else ()
-    documents = yield store.collection.find(query, [*_FIELDS, *arguments]).to_list
+    find = partial(store.collection.find, query, [*_FIELDS, *arguments])
+    documents = yield from store.read_calls(lambda **options: find(**options).to_list())
     return [
         ParkedCall(
             document_id=document["_id"],
