@@ -34,9 +34,8 @@ from saferetry._health.stored import StoredState
 from saferetry._idempotency.store import COLLECTION as RECORDS_COLLECTION
 from saferetry._kafka.config import KafkaConfig
 from saferetry._outbox.store import COLLECTION as OUTBOX_COLLECTION
-from saferetry._retry.client_state import state_of
+from saferetry._retry.client_state import budget_after_timeout, state_of
 from saferetry._retry.deadlines.max_time import WAIT_GROWTH
-from saferetry._retry.loop import MIN_SOCKET_TIMEOUTS
 from saferetry._transaction.budget import contention_limit
 from saferetry.client import MongoClient, claim_timeout_warning
 from saferetry.errors import ConfigurationError, SafeRetryError
@@ -237,8 +236,15 @@ def _check_retryable_writes(client: MongoClient[_Document]) -> Finding:
             "unset the environment variable SAFERETRY_DISABLED",
             is_wrong=True,
         )
-    budget = state_of(client).retry_seconds
-    return Finding("writes", f"retried with the same txnNumber for {budget:g} s")
+    return Finding("writes", f"retried with the same txnNumber {_describe_write_retries(client)}")
+
+
+def _describe_write_retries(client: AnyClient) -> str:
+    state = state_of(client)
+    timeout = client.options.timeout
+    if timeout is not None and state.retries_until_timeout(timeout or None):
+        return f"for {timeout:g} s" if timeout else "without a time limit"
+    return f"for {state.sent_write_seconds:g} s"
 
 
 def _check_timeouts(client: MongoClient[_Document]) -> Finding:
@@ -589,8 +595,7 @@ def _code_name(error: Exception) -> str | None:
 def _describe_operation(client: AnyClient, socket_timeout: float) -> str:
     """Describe the worst case of one command without a deadline."""
     retrying = max(
-        state_of(client).settings.retry_ms / 1000,  # a write that was sent gets all of it
-        MIN_SOCKET_TIMEOUTS * socket_timeout,
+        budget_after_timeout(state_of(client).sent_write_seconds, socket_timeout),
         client.options.server_selection_timeout,
     )
     last_send = round(WAIT_GROWTH * socket_timeout, 1)

@@ -11,6 +11,8 @@ from saferetry._retry.deadlines.poll_share import PollSettings
 from saferetry._retry.pacing import Pacer
 from saferetry.settings import Settings, Variables, read_variables
 
+_MIN_SOCKET_TIMEOUTS = 3  # that a command may use up, however short `retry_ms` is
+
 # By `id`, because clients of one cluster are equal. A handler of release 0.1 need not name its own.
 live_clients = WeakValueDictionary[int, AnyClient]()
 
@@ -53,6 +55,25 @@ class ClientState:
     def __post_init__(self) -> None:
         if self.settings.max_poll_interval_ms or self.settings.max_poll_records:
             self.poll_settings = PollSettings(self.settings)
+
+    @property
+    def sent_write_seconds(self) -> float:
+        """How long a write is retried once it has been sent."""
+        return self.settings.retry_ms / 1000
+
+    def retries_until_timeout(self, timeout: float | None) -> bool:
+        """Return whether a client with `timeoutMS` retries until that ends, instead of a budget.
+
+        Args:
+            timeout: the seconds that it leaves; None for `timeoutMS=0`. The socket timeout then
+                applies, which only saferetry's loop can lengthen.
+        """
+        return timeout is not None or not self.socket_timeout
+
+
+def budget_after_timeout(retry_seconds: float, socket_timeout: float) -> float:
+    """Return the seconds for which a command that times out is retried."""
+    return max(retry_seconds, _MIN_SOCKET_TIMEOUTS * socket_timeout)
 
 
 def new_state(settings: Settings | None) -> ClientState:

@@ -49,7 +49,7 @@ from saferetry._driver.timeouts import available_time, clients_timeout, remainin
 from saferetry._driver.topology import STANDALONE_REMEDY
 from saferetry._driver.types import Address, AnySession, Command, Document
 from saferetry._driver.waits import configured_socket_timeout
-from saferetry._retry.client_state import ClientState
+from saferetry._retry.client_state import ClientState, budget_after_timeout
 from saferetry._retry.deadlines.max_time import TimeLimit, may_be_limited, needs_whole_budget
 from saferetry._retry.guard import abandoned
 from saferetry._retry.guard.multi_write import MultiWrite, multi_write_of, note_result
@@ -69,7 +69,6 @@ from saferetry._retry.unreleased import kill_unreleased
 from saferetry.errors import RetryRefusedError
 
 _AUTHENTICATION_GRACE = 3.0  # seconds for which a starting server may reject valid credentials
-MIN_SOCKET_TIMEOUTS = 3  # that a command may use up, however short `retry_ms` is
 _SELECTION_SLICE = 1.0  # seconds after which a wait for a server checks whether to warn
 _REAP_MARGIN = 1.0  # seconds
 _WIRE_VERSION_5_0 = 13
@@ -115,8 +114,7 @@ class RetryLoop(CommandObserver):
 
     def _run_within_timeout(self) -> Steps[Any]:
         with clients_timeout(self._operation.client):
-            # With `timeoutMS=0` the socket timeout applies, which only this loop can lengthen.
-            if remaining_timeout() is not None or not self._client_state.socket_timeout:
+            if self._client_state.retries_until_timeout(remaining_timeout()):
                 self._attempt.retry_until_timeout()
             return (yield from self._run())
 
@@ -295,7 +293,7 @@ class RetryLoop(CommandObserver):
     @property
     def _whole_budget(self) -> float:
         """The seconds for which a command that times out is retried."""
-        return max(self._retry_seconds, MIN_SOCKET_TIMEOUTS * self._limit.socket_timeout)
+        return budget_after_timeout(self._retry_seconds, self._limit.socket_timeout)
 
     @cached_property
     def _retry_log(self) -> RetryLog:
@@ -330,7 +328,7 @@ class RetryLoop(CommandObserver):
         A short `serverSelectionTimeoutMS` no longer counts. Under the driver's timeout, this loop
         takes over if the driver stops early, as it does when a resend meets overload.
         """
-        seconds = self._client_state.settings.retry_ms / 1000
+        seconds = self._client_state.sent_write_seconds
         if seconds and not self._retry_seconds and (timeout := remaining_timeout()) is not None:
             return timeout
         self._retry_seconds = seconds

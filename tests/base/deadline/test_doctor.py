@@ -29,3 +29,19 @@ def test_doctor_counts_the_whole_retry_budget_of_a_write(mongod, monkeypatch, op
     uri = f"{mongod.uri}&socketTimeoutMS=5000&{option}"
     findings = {finding.topic: finding for finding in examine(uri)}
     assert "60 s of retries" in findings["waiting"].found
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("serverSelectionTimeoutMS=2000", "for 20 s"),
+        ("timeoutMS=3000", "for 3 s"),
+        ("timeoutMS=60000", "for 60 s"),
+        ("timeoutMS=0&socketTimeoutMS=5000", "for 20 s"),
+        ("timeoutMS=0", "without a time limit"),
+    ],
+)
+def test_doctor_names_the_time_for_which_a_write_is_retried(mongod, monkeypatch, options, expected):
+    monkeypatch.delenv("SAFERETRY_RETRY_MS", raising=False)
+    findings = {finding.topic: finding for finding in examine(f"{mongod.uri}&{options}")}
+    assert findings["writes"].found == f"retried with the same txnNumber {expected}"
