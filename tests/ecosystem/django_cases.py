@@ -41,6 +41,12 @@ class RecipeTests(SimpleTestCase):
         assert first.json() == second.json() == {"id": str(Order.objects.get().pk)}
         assert reused.status_code == 422
 
+    def test_an_empty_or_missing_key_is_refused(self):
+        for headers in ({"Idempotency-Key": ""}, {}):
+            response = self.client.post("/customers/eve/orders", {"item": "book"}, headers=headers)
+            assert response.status_code == 400
+        assert items() == []
+
     def test_atomic_joins_and_rolls_back_its_part(self):
         @shop.once(key="key")
         def handle(key):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import os
+import runpy
 import shutil
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from unittest import mock
 
 import celery
 import httpx
+import kombu
 import mongoengine
 import odmantic
 import pymongo
@@ -25,8 +27,9 @@ from werkzeug.exceptions import NotFound
 
 from saferetry import App
 from saferetry.errors import ConfigurationError, TransactionUsageError
+from saferetry.testing import drain
 from tests.ecosystem.conftest import Shop
-from tests.support import eventually, random_name
+from tests.support import eventually, failpoint, random_name
 from tests.support.broker import Broker
 from tests.support.driving import done
 from tests.support.shop import FAST_JOIN_SETTINGS
@@ -74,6 +77,8 @@ async def check_endpoint(shop: Shop, browser: Any) -> None:
     second = await post("book")
     assert (await post("pen")).status_code == 422
     assert (await post("book", key="")).is_client_error
+    without_key = browser.post("http://shop/customers/alice/orders", json={"item": "book"})
+    assert (await done(without_key)).is_client_error
     assert_one_order(shop, first.json()["id"], second.json()["id"])
 
 
@@ -89,6 +94,7 @@ async def test_fastapi_with_a_consumer(
 ) -> None:
     monkeypatch.setenv("KAFKA_SERVERS", kafka.address)
     kafka.create_topic("returns")
+    kafka.create_topic("returns.dead")
     kafka.produce("returns", b"a book")
     recipe = importlib.import_module("fastapi_consumer")
     serve = recipe.shop.serve
@@ -111,6 +117,24 @@ async def test_flask_pymongo(shop: Shop) -> None:
         await check_endpoint(shop, browser)
         with pytest.raises(NotFound):
             recipe.mongo.db.orders.find_one_or_404({"item": "pen"})
+
+
+def test_the_first_endpoint_refuses_an_empty_or_missing_key(shop: Shop) -> None:
+    page = (ROOT / "docs/idempotent-handlers.md").read_text()
+    (source,) = (text for _, title, text in BLOCK.findall(page) if title == "shop.py")
+    source = source.replace(DOCUMENTED_URI, shop.uri)
+    program = {"__name__": "shop"}
+    exec(source.replace("client.shop.", f"client.{shop.db.name}."), program)
+
+    def post(user: str, key: str | None) -> int:
+        headers = {"User": user} if key is None else {"User": user, "Idempotency-Key": key}
+        browser = program["app"].test_client()
+        return browser.post("/orders/7/refund", data={"amount": 20}, headers=headers).status_code
+
+    with program["client"]:
+        assert [post("ann", ""), post("ann", None)] == [400, 400]
+        assert [post("ann", "a/b"), post("ann", "a/b"), post("ann/a", "b")] == [200, 200, 200]
+    assert shop.db.refunds.count_documents({}) == 2
 
 
 def test_django(shop: Shop, tmp_path: Path) -> None:
@@ -180,6 +204,38 @@ def test_rabbitmq_acknowledges_only_committed_work_and_its_redelivery(shop, monk
     assert shop.replies_were_lost()
 
 
+def test_rabbitmq_queue_has_no_delivery_limit(monkeypatch, tmp_path: Path) -> None:
+    """Restarts in an outage would use up the limit, and the broker would drop the messages."""
+    pika = mock.MagicMock()
+    monkeypatch.setitem(sys.modules, "pika", pika)
+    runpy.run_path(str(tmp_path / "rabbit_shop.py"), run_name="__main__")["client"].close()
+    channel = pika.BlockingConnection().__enter__().channel()
+    assert channel.queue_declare.call_args.kwargs["arguments"]["x-delivery-limit"] == -1
+
+
+@pytest.mark.parametrize("message_id", [None, ""])
+def test_rabbitmq_message_without_an_id_is_not_acknowledged(
+    shop: Shop, monkeypatch, message_id: str | None
+) -> None:
+    """That also holds with an `on_failure` that follows the page's advice."""
+    monkeypatch.setitem(sys.modules, "pika", mock.Mock())
+    recipe = importlib.import_module("rabbit_shop")
+
+    def store(failure):
+        if failure.key is None:
+            raise failure.exception
+
+    forgiving = recipe.shop.once(key="message_id", name="forgiving", on_failure=store)
+    channel = mock.Mock()
+    with recipe.client:
+        for handler in (recipe.place, forgiving(lambda message_id, body: None)):
+            recipe.place = handler
+            with pytest.raises(Exception, match="key"):
+                recipe.on_message(channel, mock.Mock(), mock.Mock(message_id=message_id), b"book")
+    channel.basic_ack.assert_not_called()
+    assert shop.orders("item") == []
+
+
 def test_change_stream(shop: Shop) -> None:
     recipe = importlib.import_module("stream_shop")
     with recipe.client:
@@ -198,6 +254,20 @@ def test_change_stream(shop: Shop) -> None:
     assert [each["fullDocument"]["item"] for each in changes] == ["pen", "book", "the next event"]
     assert {each["_id"]: each["count"] for each in shop.db.sales.find()} == {"book": 2, "pen": 1}
     assert shop.replies_were_lost()
+
+
+def test_change_stream_counts_each_order_of_a_transaction_and_none_of_an_aborted_one(shop) -> None:
+    recipe = importlib.import_module("stream_shop")
+    with recipe.client, recipe.open_stream() as stream, shop.db.client.start_session() as session:
+        for item, end in (("pen", session.abort_transaction), ("book", session.commit_transaction)):
+            session.start_transaction()
+            shop.db.orders.insert_many([{"item": item}, {"item": item}], session=session)
+            end()
+        shop.db.orders.delete_many({})
+        shop.db.orders.insert_one({"item": "lamp"})
+        for _ in range(3):
+            recipe.count(next(stream))
+    assert {each["_id"]: each["count"] for each in shop.db.sales.find()} == {"book": 2, "lamp": 1}
 
 
 def test_change_stream_without_a_filter_gets_one_warning(shop: Shop, caplog) -> None:
@@ -245,6 +315,7 @@ def fresh_celery(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep one test's shared tasks from the apps of the others."""
     monkeypatch.setattr(celery._state, "_apps", set())
     monkeypatch.setattr(celery._state, "_on_app_finalizers", {*celery._state._on_app_finalizers})
+    monkeypatch.setattr(celery._state._tls, "current_app", None)
 
 
 @pytest.fixture
@@ -269,6 +340,76 @@ def test_celery(shop: Shop) -> None:
             order_ids.append(result.get(timeout=60))
             result.forget()
     assert_one_order(shop, *order_ids)
+
+
+@pytest.fixture
+def celery_shop(fresh_celery: None) -> Iterator[Any]:
+    """The recipe with a running worker, on a broker in memory."""
+    recipe = importlib.import_module("celery_shop")
+    recipe.queue.conf.update(
+        broker_url="memory://",
+        result_backend="cache+memory://",
+        task_default_queue=random_name("tasks"),
+    )
+    recipe.queue.conf.broker_transport_options["polling_interval"] = 0.05
+    with closing(recipe.client), start_worker(recipe.queue, perform_ping_check=False):
+        yield recipe
+
+
+def test_celery_task_from_a_repeated_after_commit_call_runs_once(shop: Shop, celery_shop) -> None:
+    sent = []
+    send = celery_shop.place.apply_async
+
+    def send_and_lose_the_first_reply(*args, **options):
+        sent.append(send(*args, **options))
+        sent[-1].get(timeout=60, interval=0.05)
+        sent[-1].forget()
+        if len(sent) == 1:
+            raise ConnectionError
+
+    @celery_shop.shop.once(key="key")
+    def reorder(key):
+        celery_shop.place_later("book")
+
+    reorder("k")
+    with mock.patch.object(celery_shop.place, "apply_async", send_and_lose_the_first_reply):
+        with pytest.raises(ConnectionError):
+            drain(celery_shop.shop)
+        drain(celery_shop.shop)
+    assert len(sent) == 2
+    assert shop.orders("item") == [["book"]]
+
+
+def test_celery_takes_a_second_delay_for_another_task(shop: Shop, celery_shop) -> None:
+    """The page therefore advises a key from the arguments for such a sender."""
+    for _ in range(2):
+        celery_shop.place.delay("book").get(timeout=60, interval=0.05)
+    assert shop.orders("item") == [["book"], ["book"]]
+
+
+def test_celery_task_outlasts_more_failures_than_celery_allows(shop: Shop, celery_shop) -> None:
+    failures = celery.Task.max_retries + 2
+    refusal = {"failCommands": ["insert"], "errorCode": 13, "namespace": f"{shop.db.name}.orders"}
+    with (
+        mock.patch("celery.app.autoretry.get_exponential_backoff_interval", return_value=0),
+        failpoint(shop.db.client, "failCommand", refusal, times=failures),
+    ):
+        retried = mock.Mock()
+        celery_shop.place.on_retry = retried
+        celery_shop.place.delay("book").get(timeout=60, interval=0.05)
+    assert retried.call_count == failures
+    assert shop.orders("item") == [["book"]]
+
+
+@pytest.mark.usefixtures("closing_clients")
+def test_mongodb_as_a_broker_forgets_a_task_before_its_acknowledgement(shop: Shop) -> None:
+    """The page warns of this, because a killed worker cannot put the task back."""
+    with kombu.Connection(uri_for_celery(shop)) as broker, broker.SimpleQueue("tasks") as queue:
+        queue.put("task")
+        assert shop.db.messages.count_documents({}) == 1
+        message = queue.get(timeout=60)
+        assert shop.db.messages.count_documents({}) == 0
+        message.ack()
 
 
 @pytest.mark.usefixtures("fresh_celery", "closing_clients")

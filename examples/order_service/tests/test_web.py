@@ -46,6 +46,12 @@ def test_key_of_another_order_is_refused(http: TestClient) -> None:
     assert http.post("/orders", json=books(1), headers=KEY).status_code == 422
 
 
+@pytest.mark.parametrize("headers", [{"Idempotency-Key": ""}, {}])
+def test_order_without_a_key_is_refused(http: TestClient, headers: dict[str, str]) -> None:
+    assert http.post("/orders", json=books(2), headers=headers).status_code == 422
+    assert database().products.distinct("stock") == [5]
+
+
 def test_rejected_order_leaves_its_key_unused(http: TestClient) -> None:
     assert http.post("/orders", json=books(6), headers=KEY).status_code == 409
     assert http.post("/orders", json=books(5), headers=KEY).status_code == 201

@@ -1,0 +1,28 @@
+"""The settings without which the manual's Kafka programs lose or repeat messages.
+
+`test_recipes_and_producers.py` shows their effect, but needs Apache Kafka.
+"""
+
+import pytest
+
+from tests.test_docs import ROOT
+from tests.test_tutorial import BLOCK
+
+READ_COMMITTED = 'isolation_level="read_committed"'
+
+
+@pytest.mark.parametrize(
+    ("page", "title", "setting"),
+    [
+        ("existing-consumer.md", "single_message_loop.py", READ_COMMITTED),
+        ("existing-consumer.md", "kafka_python_loop.py", READ_COMMITTED),
+        ("existing-consumer.md", "aiokafka_loop.py", READ_COMMITTED),
+        ("existing-consumer.md", "faststream_app.py", READ_COMMITTED),
+        ("existing-consumer.md", "faststream_app.py", "parser=parse"),
+        ("tutorial.md", "send.py", '"enable.idempotence": True'),
+    ],
+)
+def test_a_program_overrides_the_unsafe_default_of_its_library(page, title, setting):
+    blocks = BLOCK.findall((ROOT / "docs" / page).read_text(encoding="utf-8"))
+    (program,) = (text for _, name, text in blocks if name == title)
+    assert setting in program
