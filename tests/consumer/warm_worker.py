@@ -7,6 +7,7 @@ needs only saferetry and confluent-kafka, so that it runs on any Python.
 
 from __future__ import annotations
 
+import json
 import sys
 import threading
 import time
@@ -19,7 +20,12 @@ from saferetry import App, MongoClient
 from saferetry._consumer.admin.redrive import DeadLetterQueue, LetterFilter
 from saferetry._registry import registry_of
 
-POISON = b"poison"  # a value with this beginning fails
+WARM_UP = 300  # ordinary messages
+
+
+def is_refused(offset: int) -> bool:
+    """Return whether a handler fails for a message: after the warm-up, for every second one."""
+    return offset > WARM_UP and offset % 2 == 1
 
 
 @dataclass
@@ -40,13 +46,21 @@ class Programs:
 
     def topic(self) -> None:
         """Consume with `@app.topic`. A message that fails becomes a letter."""
-        self._add_topic_handler(refused=(POISON,))
-        threading.Thread(target=self._stop_at_the_end, daemon=True).start()
-        self._app.run({**self._kafka, "session.timeout.ms": 2_000, "heartbeat.interval.ms": 500})
+        self._add_topic_handler(refuses=True)
+        self._consume()
+
+    def decoded(self) -> None:
+        """The same with a handler that gets each message decoded, and stores its value."""
+
+        @self._topic_decorator(value=json.loads, max_batch_size=50)
+        def handle(message):
+            self._store([message], refuses=False)
+
+        self._consume()
 
     def redrive(self) -> None:
         """Redrive the letters with a handler that accepts them all."""
-        self._add_topic_handler(refused=())
+        self._add_topic_handler(refuses=False)
         registry = registry_of(self._app)
         queue = DeadLetterQueue(self._topic, registry.records, registry.topics, self._kafka, None)
         assert all(queue.redrive(queue.scan(LetterFilter())))
@@ -60,7 +74,7 @@ class Programs:
 
         @self._app.once(on_failure=on_failure)
         def handle(messages):
-            self._store(messages, refused=(POISON,))
+            self._store(messages, refuses=True)
 
         for messages in self._polls():
             handle(messages)
@@ -73,21 +87,28 @@ class Programs:
 
         @self._app.once(key="first", same=())
         def handle(first, envelopes):
-            self._store([each.message for each in envelopes], refused=())
+            self._store([each.message for each in envelopes], refuses=False)
 
         for messages in self._polls():
             for handler in (audit, handle):
                 handler(messages[0].offset(), list(map(Envelope, messages)))
 
-    def _add_topic_handler(self, refused: tuple[bytes, ...]) -> None:
-        @self._app.topic(
-            self._topic, batch=True, dead_letters=self._dead, max_consecutive_failures=None
+    def _topic_decorator(self, **options):
+        return self._app.topic(
+            self._topic, dead_letters=self._dead, max_consecutive_failures=None, **options
         )
-        def handle(messages):
-            self._store(messages, refused)
 
-    def _store(self, messages: list[Message], refused: tuple[bytes, ...]) -> None:
-        if any((each.value() or b"").startswith(refused) for each in messages):
+    def _add_topic_handler(self, *, refuses: bool) -> None:
+        @self._topic_decorator(batch=True)
+        def handle(messages):
+            self._store(messages, refuses=refuses)
+
+    def _consume(self) -> None:
+        threading.Thread(target=self._stop_at_the_end, daemon=True).start()
+        self._app.run({**self._kafka, "session.timeout.ms": 2_000, "heartbeat.interval.ms": 500})
+
+    def _store(self, messages: list[Message], *, refuses: bool) -> None:
+        if refuses and any(is_refused(each.offset()) for each in messages):
             raise ValueError("refused")
         self._db.effects.insert_many(
             {
