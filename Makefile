@@ -38,7 +38,9 @@
 #     make chaos-outbox  topic to MongoDB to topic under faults: MESSAGES=20000 MODES=batch TOPOLOGY=sharded BROKERS=3 ROUNDS=20
 #     make chaos-leaderless relays commit while crashed brokers leave their partitions without a leader: COMMITS=100
 #     make chaos-lag     the same with guarded handlers under lag and rollbacks: ROUNDS=3 MODES=batch TOPOLOGY=sharded
-#     make soak          a million calls through one client, checking for leaks: RECORDS=20000
+#     make soak          checks for leaks with the next two; needs Linux
+#     make soak-client   a million calls through one client: RECORDS=20000
+#     make soak-worker   a whole worker with fast timers, on Apache Kafka: MINUTES=30 CONFLUENT_KAFKA=2.13.0
 #
 #   The tests' strength, and other projects' tests:
 #     make mutants       mutation tests: removing any one safety rule must be detected
@@ -106,7 +108,7 @@ export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help help-all mongod kafka agents demo check check-tests test test-static test-main test-slow test-slow-list test-real-time test-client test-rolling release-check test-fast test-python test-slices test-kafka test-upgrade compare chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
+.PHONY: help help-all mongod kafka agents demo check check-tests test test-static test-main test-slow test-slow-list test-real-time test-client test-rolling release-check test-fast test-python test-slices test-kafka test-upgrade compare chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak soak-client soak-worker driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
 .DELETE_ON_ERROR:
 
 help:
@@ -203,8 +205,8 @@ kafka: $(VENV)/.dev
 	@$(BIN)/python -m tests.support.prepare_kafka
 
 ifdef CONFLUENT_KAFKA
-test-kafka test-slices chaos chaos-outbox: export PYTHONPATH := $(abspath .out/confluent-kafka-$(CONFLUENT_KAFKA))
-test-kafka test-slices chaos chaos-outbox: .out/confluent-kafka-$(CONFLUENT_KAFKA)
+test-kafka test-slices chaos chaos-outbox soak-worker: export PYTHONPATH := $(abspath .out/confluent-kafka-$(CONFLUENT_KAFKA))
+test-kafka test-slices chaos chaos-outbox soak-worker: .out/confluent-kafka-$(CONFLUENT_KAFKA)
 endif
 
 # The schema registry client of older releases imports orjson.
@@ -364,8 +366,13 @@ model: mongod
 mutants: $(VENV)/.dev
 	$(BIN)/python -m tests.campaign.mutants
 
-soak: $(VENV)/.dev
+soak: soak-client soak-worker
+
+soak-client: $(VENV)/.dev
 	$(BIN)/python -m tests.campaign.soak $(or $(RECORDS),1000000)
+
+soak-worker: kafka mongod
+	$(BIN)/python -m tests.campaign.worker_soak --minutes $(or $(MINUTES),30)
 
 # The suite is downloaded with pip and never changed.
 driver-suite: $(VENV)/.dev

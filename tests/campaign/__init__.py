@@ -13,6 +13,6 @@ workers that it is delivered to and the faults that hit its commands.
     cold_starts  tests the first calls of a new process, `cold_worker`
     campaign     runs the batches and supervises the workers
 
-`rollbacks` (lag and rollbacks), `mutants` (mutation testing) and `soak` (resource leaks) are
-separate programs.
+`rollbacks` (lag and rollbacks), `mutants` (mutation testing), `soak` and `worker_soak` (resource
+leaks) are separate programs.
 """
