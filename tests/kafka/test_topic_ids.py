@@ -25,6 +25,12 @@ def test_describing_a_topic_again_leaves_no_object_behind(shop):
         assert count_ids() <= before
 
 
+def test_connection_installs_the_stand_in_before_its_first_request(monkeypatch):
+    monkeypatch.setattr(confluent_kafka, "Uuid", Uuid)
+    Cluster({}, ["orders"])
+    assert confluent_kafka.Uuid(1, 2) is confluent_kafka.Uuid(1, 2)
+
+
 def test_stand_in_serves_a_program_that_uses_the_class():
     share_topic_ids()
     stand_in = confluent_kafka.Uuid
