@@ -75,6 +75,8 @@ def _print_summary(campaign: Campaign, reports: list[Report], minutes: float) ->
     faults = campaign.fault_counts.total()
 
     print(f"  faults: {_format_counts(campaign.fault_counts)}")
+    answers = sum((report.answers for report in reports), Counter[str]())
+    print(f"  may_have_been_applied: {_format_counts(answers) or 'no errors'}")
     # A single line, because `make campaign-long` shows the last line of each run.
     print(
         f"MongoDB {campaign.server_version}, {campaign.deployment.name}, "

@@ -24,6 +24,7 @@ from bson.errors import InvalidDocument
 from pymongo.errors import BulkWriteError, DuplicateKeyError, ExecutionTimeout, PyMongoError
 
 from saferetry import Failure
+from tests.campaign.asking import Asker
 from tests.campaign.awaiting import resolve
 from tests.campaign.random_operations import (
     ALL_OPERATIONS,
@@ -121,6 +122,7 @@ class Shop:
     book: Callable[..., Any]  # a nested handler whose idempotency key is the order line
     sleep: Callable[[float], Any]
     rng: Callable[[], random.Random]  # returns the seeded generator of the current delivery
+    asker: Asker | None  # only with saferetry
     under_faults: bool  # false in the reference run, which omits deliberate timeouts and errors
 
     def __getattr__(self, name: str) -> Any:
@@ -431,6 +433,11 @@ class Shop:
     @register(modes=[DECORATED])
     async def makes_any_calls(self, case: int, lines: list[str]) -> list[Any]:
         return await run_random_operations(ALL_OPERATIONS, self.calls, case)
+
+    @register(modes=[CLIENT_ONLY])
+    async def asks_what_has_happened(self, case: int, lines: list[str]) -> None:
+        if self.asker:
+            await self.asker.write(case)
 
 
 async def book(shop: Shop, case: int, line: str) -> str:

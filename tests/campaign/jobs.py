@@ -22,6 +22,7 @@ class Event(StrEnum):
 
     INJECTED = "injected"  # details: command number, fault, command name
     QUEUED = "queued"  # another call waited for its turn at a command; details: command number
+    ASKED = "asked"  # details: `may_have_been_applied`, the write's `_id` or None, repr
     REDELIVERED = "redelivered"  # details: error name
     RETURNED = "returned"  # details: result
     RAISED = "raised"  # details: error name, repr, notes

@@ -16,6 +16,7 @@ from pymongo.database import Database
 from pymongo.errors import PyMongoError
 from pymongo.read_concern import ReadConcern
 
+from tests.campaign import asking
 from tests.campaign.jobs import Event, Job, Variant, read_log
 from tests.campaign.plans import Plan, draw_plan
 
@@ -30,6 +31,7 @@ class Report:
     Attributes:
         cases: How many cases ran.
         outcome_counts: How many calls returned, raised or were redelivered, by error name.
+        answers: How often `may_have_been_applied` said what, and whether the write was stored.
         calls_beside_queue: How many calls wrote a hot document while others of their process
             waited for a turn.
         failed_cases: A description of each failure, by case number.
@@ -41,6 +43,7 @@ class Report:
 
     cases: int = 0
     outcome_counts: Counter[str] = field(default_factory=Counter)
+    answers: Counter[str] = field(default_factory=Counter)
     calls_beside_queue: int = 0
     failed_cases: dict[int, str] = field(default_factory=dict)
     abandoned_transactions: list[str] = field(default_factory=list)
@@ -97,7 +100,24 @@ def compare_with_reference(client: MongoClient, job: Job) -> Report:
         )
         if problem:
             report.failed_cases[case] = _describe(plan, problem)
+    _check_answers(client, job, report)
     return report
+
+
+def _check_answers(client: MongoClient, job: Job, report: Report) -> None:
+    """Add each False of `may_have_been_applied` for a stored write or a handler to the failures."""
+    stored = {document["_id"] for document in client[job.variant][asking.COLLECTION].find()}
+    for event, case, *details in _read_lines(job.folder, job.variant):
+        if event != Event.ASKED:
+            continue
+        answer, tag, error = details
+        subject = "a stored write" if tag in stored else "an absent write"
+        if tag is None:
+            subject = "a handler"
+        report.answers[f"{answer} for {subject}"] += 1
+        if not answer and (tag is None or tag in stored):
+            problem = f"may_have_been_applied is False for {subject}, after {error}"
+            report.failed_cases[case] = _describe(draw_plan(job.seed, case, job.focus), problem)
 
 
 def find_unreplicated_successes(client: MongoClient, job: Job) -> dict[int, str]:
@@ -180,7 +200,7 @@ def _read_outcomes(folder: str, variant: str) -> defaultdict[int, list[Outcome]]
     """Return the outcomes that the workers of one variant logged, by case number."""
     outcomes = defaultdict(list)
     for event, case, value, *details in _read_lines(folder, variant):
-        if event not in (Event.INJECTED, Event.QUEUED):
+        if event not in (Event.INJECTED, Event.QUEUED, Event.ASKED):
             outcomes[case].append(Outcome(event, value, details))
     return outcomes
 

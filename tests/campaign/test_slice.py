@@ -21,6 +21,8 @@ def test_random_handlers_under_random_faults_match_the_reference_run() -> None:
     assert report.failed_cold_starts == []
     assert campaign.fault_counts.total() > 200
     assert report.calls_beside_queue > 10
+    assert report.answers["False for an absent write"] > 0
+    assert report.answers["True for a stored write"] > 0
     assert report.control
     assert len(report.control.failed_cases) > 20  # PyMongo with a retry loop
 

@@ -30,6 +30,8 @@ from pymongo import common
 from pymongo.errors import ConnectionFailure, PyMongoError
 
 import saferetry
+from saferetry.errors import may_have_been_applied
+from tests.campaign import asking
 from tests.campaign.awaiting import resolve, run_sync
 from tests.campaign.delivery import (
     Delivery,
@@ -67,10 +69,9 @@ class Worker:
         self._log = WorkerLog(job.log_path)
 
         uses_saferetry = job.variant == Variant.SAFERETRY
+        self._listeners = [FaultTrigger(job, self._log)] if self._under_faults else []
         client = self._connect(
-            saferetry if uses_saferetry else pymongo,
-            w="majority",
-            event_listeners=[FaultTrigger(job, self._log)] if self._under_faults else [],
+            saferetry if uses_saferetry else pymongo, w="majority", event_listeners=self._listeners
         )
         self._app = saferetry.App("campaign", client, database="tenant") if uses_saferetry else None
         self._shop = self._create_shop(client)
@@ -146,6 +147,9 @@ class Worker:
                 result = await resolve(run(partial(handler, plan.number, lines)))
             except (Exception, InterruptedHandlerError) as exc:  # noqa: BLE001 - logged
                 name = type(exc).__name__
+                if self._app and plan.is_decorated:
+                    answer = may_have_been_applied(exc)
+                    self._log.write(Event.ASKED, plan.number, answer, None, repr(exc)[:300])
                 may_pass = _is_transient(exc) or _has_used_up_retry_on(exc, started)
                 if may_redeliver and attempt < _MAX_ATTEMPTS and may_pass:
                     self._log.write(Event.REDELIVERED, plan.number, name)
@@ -185,6 +189,7 @@ class Worker:
         other_client = self._connect(pymongo, w="majority" if self._job.has_failovers else 1)
         other_cluster = self._client_class(pymongo)(self._job.other_cluster_uri)
         bucket_class = gridfs.AsyncGridFSBucket if self._is_async else gridfs.GridFSBucket
+        sleep = asyncio.sleep if self._is_async else time.sleep
         return Shop(
             database=database,
             other_cluster=other_cluster[self._job.variant].log,
@@ -192,10 +197,22 @@ class Worker:
             files=bucket_class(database),
             handler=self._find_handler,
             book=self._create_nested_handler(),
-            sleep=asyncio.sleep if self._is_async else time.sleep,
+            sleep=sleep,
             rng=lambda: current_delivery.get().rng,
+            asker=self._create_asker(sleep) if self._app else None,
             under_faults=self._under_faults,
         )
+
+    def _create_asker(self, sleep: Callable) -> asking.Asker:
+        """Its client waits for no server. That of a sync worker also adds no retries."""
+        client = self._connect(
+            saferetry,
+            w="majority",
+            event_listeners=self._listeners,
+            serverSelectionTimeoutMS=0,
+            saferetry=saferetry.Settings(retry_ms=20 if self._is_async else 0),
+        )
+        return asking.Asker(client["tenant"][asking.COLLECTION], self._log, sleep)
 
     def _create_nested_handler(self) -> Callable:
         """Return `handlers.book` as this variant calls it from inside another handler."""

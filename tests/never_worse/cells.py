@@ -5,7 +5,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pymongo
 from pymongo import ReadPreference
@@ -14,8 +14,8 @@ from pymongo.errors import ConnectionFailure
 from pymongo.synchronous import client_session as sync_sessions
 
 import saferetry
-from tests.never_worse.connections import CONNECTIONS
-from tests.never_worse.faults import OUTAGE, election
+from tests.never_worse.connections import CONNECTIONS, short_timeout
+from tests.never_worse.faults import OUTAGE, election, no_server
 from tests.never_worse.operations import COLLECTION, COMPARABLE, OPERATIONS, initial_documents
 from tests.never_worse.proxy import CellProxy
 from tests.support import PATIENCE, eventually, random_name
@@ -64,14 +64,18 @@ class Outcome:
 
     Attributes:
         errors: What its calls have raised.
+        has_sent: For each of these calls, whether the proxy has seen a statement or a commit.
         result: The `repr` of what the last call has returned, which shows the types too.
+        initial: What is stored at first.
         documents: What is stored in the end.
         sends: How often the first call has sent its most repeated command.
         has_met_fault: Whether the proxy has injected anything.
     """
 
     errors: list = field(default_factory=list)
+    has_sent: list = field(default_factory=list)
     result: str | None = None
+    initial: list | None = None
     documents: list | None = None
     sends: int = 0
     has_met_fault: bool = False
@@ -88,6 +92,9 @@ class Run:
         self._cell = cell
         self._fault = fault
         self._connection = CONNECTIONS[cell.connection]
+        self._tries = TRIES if cell.is_safe_in_a_loop else 1
+        if fault is no_server:
+            self._prepare_for_no_server()
         self._api = Api(cell.runner)
         self._own = {"cell": random_name("cell")}
 
@@ -102,21 +109,33 @@ class Run:
         self.future.add_done_callback(lambda _: self.is_connected.set())
         self.is_connected.wait()
 
+    def _prepare_for_no_server(self):
+        self.proxy.go_down()
+        self._tries = 1
+        self._connection = self._connection.impatient()
+        if self._cell.operation == "with_transaction":  # which would try for two minutes
+            self._connection = replace(self._connection, block=short_timeout)
+
+    def _read_documents(self):
+        return self._site.accounts.find(self._own, COMPARABLE, sort=["number"]).to_list()
+
     def _run_in_thread(self):
-        accounts = self._site.accounts
-        accounts.insert_many(initial_documents(self._own))
+        self._site.accounts.insert_many(initial_documents(self._own))
+        initial = self._read_documents()
         with self.proxy:
             run = self._api.function(self._run)
             outcome = asyncio.run(run()) if self._api.is_async else run()
-        outcome.documents = accounts.find(self._own, COMPARABLE, sort=["number"]).to_list()
+        outcome.initial = initial
+        outcome.documents = self._read_documents()
         outcome.has_met_fault = self.proxy.has_injected
         return outcome
 
     async def _run(self):
         client = self._new_client()
         try:
-            with suppress(ConnectionFailure):  # the call would connect too, but in its own time
-                await done(client.admin.command("ping"))
+            if self._fault is not no_server:
+                with suppress(ConnectionFailure):  # the call would connect too, but in its own time
+                    await done(client.admin.command("ping"))
             call = self._new_call(client)
             self.is_connected.set()
             self.may_call.wait()
@@ -158,13 +177,15 @@ class Run:
     async def _loop(self, call):
         """Call as an application does that repeats a write after any error."""
         outcome = Outcome()
-        for _ in range(TRIES if self._cell.is_safe_in_a_loop else 1):
+        for _ in range(self._tries):
+            earlier_sends = self.proxy.all_sends
             try:
                 with self._connection.block():
                     outcome.result = await done(call("the only key"))
                 break
             except Exception as exc:  # noqa: BLE001 - the properties judge it
                 outcome.errors.append(exc)
+                outcome.has_sent.append(self.proxy.all_sends > earlier_sends)
             finally:
                 outcome.sends = outcome.sends or self.proxy.most_sends
         return outcome

@@ -12,7 +12,7 @@ PyMongo's sessions have no `timeoutMS`. Their only timeout is `max_commit_time_m
 
 from collections.abc import Callable
 from contextlib import nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from decimal import Decimal
 
 import pymongo
@@ -30,11 +30,20 @@ from tests.support.srv import SrvName
 
 SHORT_MS = int(1000 * (OUTAGE - 2))  # an election and a slow command outlast it
 LONG_MS = int(1000 * PATIENCE)  # no fault outlasts it
+IMPATIENT_MS = 100
 POLL_LIMITS = {"max_poll_interval_ms": 300_000, "max_poll_records": 500}
 
 
 def replica_set_uri(port):
     return f"mongodb://127.0.0.1:{port}/?replicaSet=rs0"
+
+
+def long_timeout():
+    return pymongo.timeout(PATIENCE)
+
+
+def short_timeout():
+    return pymongo.timeout(IMPATIENT_MS / 1000)
 
 
 def share_of_a_full_poll():
@@ -72,15 +81,22 @@ class Connection:
     logs_in: bool = False
     resends: bool = True
 
+    def impatient(self):
+        """Return the same way of connecting, but with waits that soon end if no server is found."""
+        options = self.options | {"serverSelectionTimeoutMS": IMPATIENT_MS}
+        if options.get("timeoutMS"):
+            options["timeoutMS"] = IMPATIENT_MS
+        settings = self.settings | {"handler_retry_ms": IMPATIENT_MS}
+        block = short_timeout if self.block is long_timeout else self.block
+        return replace(self, options=options, settings=settings, block=block)
+
 
 CONNECTIONS = {
     "defaults": Connection(),
     # The driver's timeouts.
     "timeoutMS": Connection({"timeoutMS": LONG_MS}),
     "timeoutMS=0": Connection({"timeoutMS": 0}),
-    "pymongo.timeout": Connection(
-        {"socketTimeoutMS": SHORT_MS}, block=lambda: pymongo.timeout(PATIENCE)
-    ),
+    "pymongo.timeout": Connection({"socketTimeoutMS": SHORT_MS}, block=long_timeout),
     "socketTimeoutMS": Connection({"socketTimeoutMS": SHORT_MS}),
     "serverSelectionTimeoutMS": Connection(
         {"serverSelectionTimeoutMS": SHORT_MS, "connectTimeoutMS": SHORT_MS}

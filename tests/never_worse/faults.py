@@ -1,4 +1,4 @@
-"""The faults. Each ends within saferetry's default budgets.
+"""The faults. Each of `FAULTS` ends within saferetry's default budgets.
 
 A fault is a function that says what happens to one send of a cell's statement or commit. The proxy
 injects errors too, because a server has only one `failCommand` and the cells run side by side.
@@ -112,6 +112,11 @@ def slow_command(send):
 def election(send):
     """The primary vanishes with the command in flight. `cells.py` then holds a real election."""
     return Effect(goes_down=True) if send.is_first else None
+
+
+def no_server(send):
+    """The proxy refuses all connections from the start. This fault alone never ends."""
+    raise AssertionError(f"{send} has passed a proxy that is down")
 
 
 FAULTS = [

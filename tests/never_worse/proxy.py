@@ -44,6 +44,11 @@ class CellProxy(demo.Proxy):
         with self._lock:
             return max(map(len, self.sends.values()), default=0)
 
+    @property
+    def all_sends(self):
+        with self._lock:
+            return sum(map(len, self.sends.values()))
+
     def effect_on(self, request):
         if self.fault is None or request.is_handshake or request.command == "killCursors":
             return None

@@ -1,8 +1,9 @@
-"""Three properties hold in each cell of the table.
+"""Four properties hold in each cell of the table.
 
 1. What PyMongo completes, saferetry completes with the same result and the same stored data.
 2. A retryable write or a handler in an application's loop is applied once.
 3. No call sends without a pause.
+4. Whenever `may_have_been_applied` is False, the data is unchanged.
 
 A call that returns is compared with PyMongo on a healthy server. PyMongo therefore has to meet the
 fault only in the cells in which saferetry has raised.
@@ -14,10 +15,18 @@ from itertools import product
 
 import pytest
 
-from saferetry.errors import RetryRefusedError
+from saferetry.errors import RetryRefusedError, may_have_been_applied
+from tests.never_worse.answers import count_answers, runs_applications_code, wrong_answers
 from tests.never_worse.cells import Cell, Site, run_cells
 from tests.never_worse.connections import CONNECTIONS
-from tests.never_worse.faults import FAULTS, MOST_SENDS, overload, write_concern_errors
+from tests.never_worse.faults import (
+    FAULTS,
+    MOST_SENDS,
+    lost_reply,
+    no_server,
+    overload,
+    write_concern_errors,
+)
 from tests.never_worse.operations import COLLECTION, OPERATIONS
 from tests.support import random_name
 from tests.support.sessions import abort_transactions
@@ -101,6 +110,7 @@ def violations(cell, fault, ours, pymongos, healthy):
     # Outside a handler, `with_transaction` is PyMongo's own loop, which repeats a commit at once.
     if ours.sends > MOST_SENDS and (cell.operation, cell.caller) != ("with_transaction", "plain"):
         yield "sends without a pause"
+    yield from wrong_answers(cell, ours)
 
 
 def must_be_applied(cell, fault, outcome):
@@ -129,9 +139,33 @@ def check(site, healthy, cells, fault):
             cell, fault, outcome, pymongos.get(twins.get(cell)), healthy(cell)
         )
     ]
-    print(f"{len(ours)} cells, of which {len(twins)} have raised")
+    print(f"{len(ours)} cells, of which {len(twins)} have raised; {count_answers(ours.values())}")
     if found:
         pytest.fail("\n".join(found), pytrace=False)
+
+
+def check_without_server(site, cells):
+    outcomes = run_cells(site, [cell for cell in cells if is_supported(cell, site)], no_server)
+    found = []
+    for cell, outcome in outcomes.items():
+        problems = list(wrong_answers(cell, outcome))
+        expected = [runs_applications_code(cell)]
+        if list(map(may_have_been_applied, outcome.errors)) != expected:
+            problems.append(f"does not answer {expected}")
+        found += [f"{cell}: {problem}; errors: {outcome.errors!r:.300}" for problem in problems]
+    print(f"{len(outcomes)} cells; {count_answers(outcomes.values())}")
+    if found:
+        pytest.fail("\n".join(found), pytrace=False)
+
+
+def test_sample_knows_that_nothing_was_sent_without_a_server(site):
+    check_without_server(site, sample_for(lost_reply))
+
+
+@pytest.mark.whole_table
+@pytest.mark.timeout(800)
+def test_each_cell_knows_that_nothing_was_sent_without_a_server(site):
+    check_without_server(site, cells_for(lost_reply))
 
 
 @pytest.mark.parametrize("fault", FAULTS)
