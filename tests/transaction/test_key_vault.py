@@ -6,7 +6,7 @@ import pytest
 from pymongo.errors import EncryptionError
 
 import saferetry
-from saferetry.testing import make_message
+from saferetry.testing import deliver_twice, make_message
 from tests.support import fail_command
 from tests.support.driving import done
 from tests.support.encryption import ALGORITHM, VAULT, auto_encryption, client_encryption
@@ -151,6 +151,71 @@ async def test_vault_may_have_a_client_of_its_own(service, api, mongod, replay_d
     with conflict_once(service, "commitTransaction"):
         await done(handle("k"))
     assert (service.runs, decrypted(service.plain_db)) == (2, ["ann"])
+
+
+def warnings_of_lasting_key(caplog):
+    return [each for each in caplog.messages if "key vault has its own client" in each]
+
+
+@pytest.mark.parametrize("has_own_client", [True, False])
+async def test_rollback_warns_of_a_key_that_it_cannot_remove(
+    service, customers, api, mongod, replay_disabled, caplog, *, has_own_client
+):
+    if has_own_client:
+        customers = Customers(service.db, vault_client=api.plain_client(mongod.uri))
+
+    @service.once("name")
+    async def sign_up(name):
+        if not await customers.has_key(name):
+            await customers.store(name)
+
+    await done(sign_up("ann"))
+    assert warnings_of_lasting_key(caplog) == []
+    with conflict_once(service, "commitTransaction"):
+        await done(sign_up("bob"))
+    if has_own_client:
+        [warning] = warnings_of_lasting_key(caplog)
+        assert "sign_up" in warning
+        assert "whether or not the key exists" in warning
+        assert "bob" not in warning
+    else:
+        assert warnings_of_lasting_key(caplog) == []
+
+
+@pytest.mark.parametrize(("creator", "warnings"), [("nested", 1), ("enclosing", 0)])
+async def test_failed_nested_call_warns_only_of_its_own_key(
+    service, api, mongod, caplog, *, creator, warnings
+):
+    customers = Customers(service.db, vault_client=api.plain_client(mongod.uri))
+
+    @service.once()
+    async def sign_up(key):
+        if creator == "nested":
+            await customers.create_key("ann")
+        raise HandlerError
+
+    @service.once()
+    async def handle(key):
+        if creator == "enclosing":
+            await customers.create_key("ann")
+        with suppress(HandlerError):
+            await done(sign_up(key))
+
+    await done(handle("k"))
+    assert len(warnings_of_lasting_key(caplog)) == warnings
+
+
+async def test_deliver_twice_finds_a_write_that_depends_on_a_lasting_key(service, api, mongod):
+    customers = Customers(service.db, vault_client=api.plain_client(mongod.uri))
+
+    @service.once("name")
+    async def sign_up(name, *, only_if_new):
+        if not (only_if_new and await customers.has_key(name)):
+            await customers.store(name)
+
+    await done(deliver_twice(sign_up, "ann", only_if_new=False))
+    with pytest.raises(AssertionError, match="when it ran again after a rollback"):
+        await done(deliver_twice(sign_up, "bob", only_if_new=True))
 
 
 async def test_automatic_decryption_finds_a_new_key_of_such_a_vault(service, api, mongod):

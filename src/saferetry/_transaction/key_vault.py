@@ -8,12 +8,14 @@ The key itself stays in the transaction. If it survived a rollback, the rerun of
 key, create it and store the customer" would find the key and never store the customer.
 
 A vault with a client of its own cannot join the transaction. Its keys are created and read outside,
-as they are under `with_transaction`, and so are never rolled back.
+as they are under `with_transaction`, and so are never rolled back. A rollback then logs a warning.
+It cannot refuse the rerun, because a handler that only looks its key up first is correct.
 """
 
 from __future__ import annotations
 
 import functools
+from collections.abc import Iterator
 from typing import Any
 
 from saferetry._base.steps import Steps
@@ -46,6 +48,8 @@ def _change_key(call: KeyVaultCall) -> Steps[Any]:
         transaction.key_caches = transaction.key_caches or KeyCaches()
         transaction.key_caches.clear()  # a cached name may be about to mean another key
         return (yield call.send)
+    for transaction in _running_transactions():
+        transaction.note_lasting_key()  # beforehand, because an error may hide a success
     with outside_transaction():
         return (yield call.send)
 
@@ -57,9 +61,12 @@ def _caches_for(client: AnyClient) -> KeyCaches | None:
 
 def _transaction_on(client: AnyClient) -> ServerTransaction | None:
     """Return the transaction of the running handler whose app has this client, if any."""
+    return next((each for each in _running_transactions() if each.session.client is client), None)
+
+
+def _running_transactions() -> Iterator[ServerTransaction]:
+    """Yield the running handler's transaction, and those of its callers on other clusters."""
     transaction = current_transaction.get()
     while isinstance(transaction, ServerTransaction):
-        if transaction.session.client is client:
-            return transaction
+        yield transaction
         transaction = transaction.enclosing
-    return None

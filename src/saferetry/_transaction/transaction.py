@@ -62,6 +62,13 @@ _CLOSED_TO_STATEMENTS = frozenset({State.COMMITTING, State.COMMITTED, State.ABOR
 # a write that was acknowledged just before the call, and so is never the default.
 _READ_LEVELS = {"majority": "majority", "linearizable": "majority", "snapshot": "snapshot"}
 
+_LASTING_KEY = (
+    "call %s: a rollback does not remove the data key that it has created or named, because the "
+    "key vault has its own client. If the handler makes a write only when the key is new, its next "
+    "run omits that write. Make the write whether or not the key exists, or give the key vault the "
+    "app's client"
+)
+
 _log = logging.getLogger("saferetry")
 
 
@@ -97,6 +104,7 @@ class ServerTransaction(Transaction, StatementExecutor):
         self._process_id = os.getpid()
         self._enclosing = current_transaction.get()  # of a handler on another cluster
         self.key_caches: KeyCaches | None = None  # once it has a new data key; see `key_vault`
+        self._scopes_with_lasting_key: frozenset[object] = frozenset()
 
     @property
     def enclosing(self) -> AmbientTransaction | None:
@@ -201,6 +209,17 @@ class ServerTransaction(Transaction, StatementExecutor):
         yield from self._sender.release()
         if self.lifecycle.state is State.ABORTED:
             self._stray_tasks.on_rollback()
+            if self._scopes_with_lasting_key:
+                self._warn_of_lasting_key()
+
+    def note_lasting_key(self) -> None:
+        """Note that the running code creates or names a data key that no rollback removes."""
+        with self._scope_lock:
+            self._scopes_with_lasting_key |= active_scopes.get()
+
+    def _warn_of_lasting_key(self) -> None:
+        self._scopes_with_lasting_key = frozenset()
+        _log.warning(_LASTING_KEY, self._label)
 
     def make_way_for(self, write: Operation, seconds: float | None) -> None:
         """Give up the turn, and end the transaction on the server if it may block the write.
@@ -290,6 +309,8 @@ class ServerTransaction(Transaction, StatementExecutor):
         self.rolled_back.add(savepoint)
         if self.key_caches is not None:
             self.key_caches.clear()
+        if savepoint in self._scopes_with_lasting_key:
+            self._warn_of_lasting_key()
         if not self.write_count(savepoint):
             return
         if self._log.can_replay:
