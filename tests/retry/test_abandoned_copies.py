@@ -74,6 +74,25 @@ async def test_repeat_is_sent_whole_once_the_copy_has_ended(
     assert not abandoned.copies
 
 
+async def test_wait_has_no_limit_without_a_socket_timeout(store, driven_clock, monkeypatch):
+    def wait_a_minute(_seconds):
+        assert store.log.sends("update") == 1
+        driven_clock.advance(60)
+        if driven_clock.now - began >= 300:
+            release()
+            wait_until_idle(store.admin, store.app_name)
+
+    orders = store.orders(socketTimeoutMS=0)
+    with hold_updates(store.admin, store.direct.full_name) as release:
+        await time_out(store, store.orders(socketTimeoutMS=100).update_many, {}, CLOSE)
+        began = driven_clock.now
+        monkeypatch.setattr(clock, "sleep", wait_a_minute)
+        monkeypatch.setattr(clock, "sleep_async", wait_a_minute)
+        await done(orders.update_many({}, CLOSE))
+    assert driven_clock.now - began == 300
+    assert store.values("state") == ["closed"] * 3
+
+
 @pytest.mark.parametrize(
     ("limit", "seconds"),
     [(nullcontext, 20), (lambda: Budget(10), 10), (lambda: pymongo.timeout(50), 50)],

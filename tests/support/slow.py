@@ -14,6 +14,7 @@ SLOW = (
     "cli/test_arbiter.py",
     "idempotency/test_replication_lag.py",
     "retry/test_asking_loop.py::test_stalled_replication",
+    "retry/test_abandoned_copies_in_failover.py",
     "transaction/test_rolled_back_errors.py",
     # They keep a sharded cluster busy, or wait for it.
     "sharded/test_batches.py",

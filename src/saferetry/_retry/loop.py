@@ -183,7 +183,7 @@ class RetryLoop(CommandObserver):
     def _wait_for_copies(self, earlier: list[abandoned.AbandonedCopy]) -> Steps[None]:
         """Hold back the repeat of a multi-document write, for no less than a send would wait."""
         client = self._operation.client
-        budget = max(self._whole_budget, configured_socket_timeout(client.options))
+        budget = max(self._whole_budget, configured_socket_timeout(client.options) or math.inf)
         if remaining_timeout() is not None:
             budget = math.inf
         try:

@@ -153,11 +153,24 @@ def wait_for(
 
 
 def _is_running(copy: AbandonedCopy, client: AnyClient) -> Steps[bool]:
+    if _has_stepped_down(copy.send.address, client):
+        return False
     answer = yield from is_copy_running(client, copy.send.address, copy.send.session_id)
     # A lookup that a busy server has missed, or that had no time, leaves the last answer standing.
     if answer or (answer is not None and available_time()):
         copy.was_seen = answer
     return copy.was_seen
+
+
+def _has_stepped_down(address: Address, client: AnyClient) -> bool:
+    """Return whether a server is no longer the primary. That ends its writes, and our lookups."""
+    for server in servers_of(client):
+        if server.address == address:
+            if server.is_server_type_known and not server.is_writable:
+                return True
+        elif server.server_type_name == "RSPrimary":
+            return True
+    return False
 
 
 def _split_off_bounds(
