@@ -93,9 +93,11 @@ class Share:
     taken: float
     seconds: float
     uses_reserve: bool = field(default=True, init=False)
+    first_units: int = field(init=False)  # before any bulk write made it grow
     _own_seconds: float = field(init=False)
 
     def __post_init__(self) -> None:
+        self.first_units = self.units
         self._own_seconds = self.source.without_reserve(self.units, 0.0)
 
     @classmethod

@@ -6,6 +6,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext
 from contextvars import copy_context
+from itertools import cycle, islice
 
 import pytest
 from hypothesis import HealthCheck, example, given, settings
@@ -135,6 +136,64 @@ def test_poll_ends_within_nine_tenths_of_the_interval(
         loop.poll(messages)
         assert loop.work(repeated(pattern, messages), tasks) <= USABLE + ROUNDING
         driven_clock.advance(pause)
+
+
+# A handler for one message: the operations of its bulk write, the part of its time that it takes,
+# and whether it then fails.
+failing_handlers = st.tuples(
+    st.sampled_from([1, 2, 5, 30, 50]), st.just(1) | st.floats(0, 1), st.just(True)
+)
+handlers = st.lists(failing_handlers | st.just(QUICK), min_size=1, max_size=6)
+
+
+@each_source
+@examples
+@given(
+    records=sizes,
+    polls=st.lists(handlers, min_size=1, max_size=3),
+    before=st.integers(0, 40),
+    tasks=st.sampled_from([1, 2, 3, 40]),
+    pause=st.sampled_from([0, 20, 200, 400]),
+)
+@example(records=500, polls=[[(50, 1, True)]], before=30, tasks=1, pause=0)
+@example(records=500, polls=[[(500, 1, True), STUCK]], before=0, tasks=1, pause=0)
+def test_poll_ends_in_time_if_each_message_has_a_bulk_write_that_fails(
+    driven_clock, source, *, records, polls, before, tasks, pause
+):
+    loop = Loop(driven_clock, source, records, grows=True)
+    for number, pattern in enumerate([polls[-1], *polls]):
+        messages = records if number else min(before, records)
+        # A bulk write of nearly a poll's size may be the whole poll, and so gets nearly all time.
+        is_large = max(operations for operations, _, _ in pattern) > 0.8 * records
+        limit = 0.99 * INTERVAL if is_large and source == "settings" else USABLE
+        loop.poll(messages)
+        assert loop.work(islice(cycle(pattern), messages), tasks) <= limit + ROUNDING
+        driven_clock.advance(pause)
+
+
+@pytest.mark.parametrize("proof", ["a full poll", "an interval"])
+def test_failed_bulk_writes_leave_each_call_some_time_until_a_poll_must_have_come(
+    driven_clock, proof
+):
+    loop = Loop(driven_clock, "settings", 500, grows=True)
+    began = driven_clock.now
+    loop.work([(50, 1, True)] * 30)
+    assert loop.work([(50, 1, False)]) == pytest.approx(0.054)
+    if proof == "a full poll":
+        loop.work([QUICK] * 499)
+    else:
+        driven_clock.now = began + INTERVAL + 0.1
+    assert loop.begin(50).seconds >= 27
+
+
+@pytest.mark.parametrize(("records", "units"), [(1, 1), (40, 40)], ids=["one call", "a batch"])
+def test_failed_call_for_a_whole_poll_leaves_the_next_call_its_time(driven_clock, records, units):
+    limits = Settings(max_poll_interval_ms=INTERVAL * 1000, max_poll_records=records)
+    with MongoClient(connect=False, saferetry=limits) as client:
+        call = Call(deadline_for(client, units=units), 100)
+        driven_clock.advance(call.seconds)
+        call.end(fails=True)
+        assert Call(deadline_for(client), 1).seconds >= USABLE / 2
 
 
 @each_source

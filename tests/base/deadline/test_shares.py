@@ -9,8 +9,9 @@ from pymongo.errors import PyMongoError
 from saferetry._base import clock
 from saferetry._retry.deadlines.call_deadline import deadline_for
 from saferetry.kafka import Budget, PollBudget
-from tests.base.deadline.outages import expires, recover
-from tests.support import fail_command
+from tests.base.deadline.outages import expires, outage, recover
+from tests.support import PATIENCE, fail_command
+from tests.support.clock import shorten_backoff
 from tests.support.driving import done
 from tests.support.store import retry_in_caller
 
@@ -164,3 +165,23 @@ async def test_callers_retries_of_a_bulk_write_share_one_interval(
     errors = await retry_in_caller(write, attempts=4)
     assert errors[1:] == ["DeadlineExceededError"] * 3
     assert service.log.sends("insert") == 1
+
+
+async def test_failing_bulk_writes_of_single_messages_share_one_interval(
+    service, monkeypatch, driven_clock
+):
+    use_poll_settings(service, monkeypatch)
+
+    @service.once()
+    async def handle(key: str) -> None:
+        await done(service.db.new.insert_many({} for _ in range(50)))
+
+    with Budget(PATIENCE):  # the first call of an app also prepares its records
+        await done(handle("first"))
+    shorten_backoff(monkeypatch, 300)  # so each call's first pause lasts until its deadline
+    began = driven_clock.now
+    with outage(service, "conflicts"):
+        for number in range(12):
+            with pytest.raises(PyMongoError):
+                await done(handle(str(number)))
+    assert 200 < driven_clock.now - began <= 270

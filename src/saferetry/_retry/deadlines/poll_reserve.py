@@ -14,6 +14,7 @@ import math
 import threading
 from bisect import bisect_right
 from collections import deque
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from saferetry._base import clock
@@ -43,6 +44,55 @@ class RecentUnits(threading.local):
         if task is None:
             return self._of_thread
         return self._of_tasks.setdefault(task, deque(maxlen=self._records))
+
+
+class _Failure(NamedTuple):
+    began: float
+    ended: float
+    has_grown: bool
+
+
+class FailedCalls(threading.local):
+    """Each thread's failed calls that may belong to its current poll.
+
+    Here the operations by which a call has grown are no proof that a poll has come.
+
+    Attributes:
+        exist: whether there are any.
+        has_any_grown: whether one began with a single unit, and grew by a bulk write.
+        seconds: the time for which at least one of them was running.
+    """
+
+    exist = False
+    has_any_grown = False
+    seconds = 0.0
+
+    def __init__(self, interval: float, records: int) -> None:
+        self._records = records
+        self._later_units = RecentUnits(interval, records)
+        self._failures: list[_Failure] = []  # in the order of their beginnings
+
+    def add(self, began: float, *, has_grown: bool) -> None:
+        """Count a call that has just failed."""
+        failure = _Failure(began, clock.monotonic(), has_grown)
+        self._keep(sorted([*self._failures, failure])[-self._records :])
+
+    def count_call(self, units: int, began: float) -> None:
+        """Note that a call begins, and forget those that cannot belong to its poll."""
+        polled_at = self._later_units.add(units, began)
+        if self._failures and self._failures[0].began < polled_at:
+            self._keep([failure for failure in self._failures if failure.began >= polled_at])
+
+    def _keep(self, failures: list[_Failure]) -> None:
+        seconds, counted_until = 0.0, -math.inf
+        for began, ended, _ in failures:
+            if ended > counted_until:
+                seconds += ended - max(began, counted_until)
+                counted_until = ended
+        self._failures = failures
+        self.exist = bool(failures)
+        self.has_any_grown = any(failure.has_grown for failure in failures)
+        self.seconds = seconds
 
 
 class Loans:

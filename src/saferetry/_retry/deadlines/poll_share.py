@@ -19,7 +19,7 @@ from collections.abc import Callable
 
 from saferetry._base import clock
 from saferetry._base.deadline import DEFAULT_POLL_INTERVAL_MS, POLL_MARGIN, Share
-from saferetry._retry.deadlines.poll_reserve import Loans, RecentUnits
+from saferetry._retry.deadlines.poll_reserve import FailedCalls, Loans, RecentUnits
 from saferetry.errors import ConfigurationError
 from saferetry.settings import Settings
 
@@ -69,6 +69,11 @@ class PollSettings(_PollShares):
     many. Such a call therefore does not get the time that its thread has lost in failed calls,
     until an interval has passed since the first of them. Successful calls are not deducted in this
     way, because a poll may have followed each.
+
+    A call for one message grows by the operations of its bulk write, which may stand for as many
+    messages or for that one alone. Once such a call has failed, the calls for single messages
+    therefore get only the time that failures have left of their poll. A tenth of each share is held
+    back from that, so that a call can still succeed when MongoDB has recovered.
     """
 
     explanation = (
@@ -80,6 +85,7 @@ class PollSettings(_PollShares):
         interval_ms = settings.max_poll_interval_ms or DEFAULT_POLL_INTERVAL_MS
         super().__init__(interval_ms / 1000, settings.max_poll_records or 1)
         self._losses = _Losses()
+        self._failed_calls = FailedCalls(self.interval, self.records)
         self._recent_units = RecentUnits(self.interval, self.records)
         self._loans = Loans(self.interval)
         self._ordinary_loan = _ORDINARY_PART * self.seconds_for(1) - self.kept  # for each unit
@@ -104,6 +110,8 @@ class PollSettings(_PollShares):
             # A write that is not sent is better than one that is stopped halfway.
             is_worth_sending = left >= _SMALLEST_PART * self.seconds_for(units)
             seconds = min(seconds, left) if is_worth_sending else 0.0
+        if self._failed_calls.exist:
+            seconds = min(seconds, self._left_by_failures(units, earlier, began))
         return seconds - (now - began)
 
     def without_reserve(self, units: int, spent: float) -> float:  # noqa: ARG002 - the protocol's
@@ -122,6 +130,7 @@ class PollSettings(_PollShares):
 
     def count_as_lost(self, share: Share) -> None:
         """Deduct the time of a failed call. Concurrent tasks lose the same time only once."""
+        self._failed_calls.add(share.taken, has_grown=share.first_units == 1 < share.units)
         losses = self._losses
         if share.taken >= losses.began + self.interval:
             losses.began = share.taken
@@ -129,6 +138,17 @@ class PollSettings(_PollShares):
         now = clock.monotonic()
         losses.seconds += now - max(share.taken, losses.counted_until)
         losses.counted_until = now
+
+    def _left_by_failures(self, units: int, earlier: Share | None, began: float) -> float:
+        """Return the most that a call may take if each call of its poll has had one message."""
+        if earlier is None:
+            self._failed_calls.count_call(units, began)
+        first_units = units if earlier is None else earlier.first_units
+        if first_units > 1 or (units == 1 and not self._failed_calls.has_any_grown):
+            return math.inf
+        held_back = _SMALLEST_PART * self._usable
+        left = self._usable - held_back - self._failed_calls.seconds
+        return max(left, held_back / self.records) if self._failed_calls.exist else math.inf
 
     def _borrowed_before(self, units: int, polled_at: float, began: float) -> float:
         """Return the most that the earlier calls of a call's poll can have taken from the reserve.
