@@ -316,12 +316,17 @@ def refuse_commits(monkeypatch, *, after=0):
     monkeypatch.setattr("saferetry._consumer.admin.seek.ask_patiently", lambda request: request())
 
 
-@pytest.mark.parametrize(("stored", "metadata"), [(3, TOOL_METADATA), (6, ""), (9, "")])
+@pytest.mark.parametrize(("stored", "has_worker"), [(3, True), (6, False), (9, False)])
 def test_rewind_that_a_foreign_offset_would_undo_changes_nothing(
-    mock_shop, mongod, monkeypatch, stored, metadata
+    mock_shop, mongod, monkeypatch, stored, has_worker
 ):
     store_mock_offset(mock_shop, stored)
-    commit_offset(mock_shop, 6, metadata)
+    commit_offset(mock_shop, 6, TOOL_METADATA)
+    if has_worker:
+        note = {"running": [{"worker": "a", "until": datetime(2200, 1, 1, tzinfo=UTC)}]}
+        mock_shop.db.get_collection(
+            "saferetry_progress", write_concern=WriteConcern("majority")
+        ).insert_one({"_id": {"app": mock_shop.name, "topic": mock_shop.name}, **note})
     refuse_commits(monkeypatch)
     result = seek(mock_shop, mongod, "--from", "2", "--partition", "0", "--yes")
     assert "nothing was changed" in str(result.exception)

@@ -242,8 +242,8 @@ def set_offsets(
         except KafkaException as exc:
             raise SafeRetryError(
                 f"nothing was changed: Kafka does not let this command set the offsets of the "
-                f"group {app!r} ({exc.args[0].name()}), and a worker would follow a later one that "
-                f"another consumer or a tool has committed. {_REMEDY_FOR_REFUSAL}"
+                f"group {app!r} ({exc.args[0].name()}), and a worker would follow any later one "
+                f"that another consumer or a tool has committed. {_REMEDY_FOR_REFUSAL}"
             ) from exc
 
         moved = _store_offsets(targets)
