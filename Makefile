@@ -404,6 +404,7 @@ bench: $(VENV)/.dev
 	$(BIN)/python -m benchmarks.kafka --nodes 3
 	$(BIN)/python -m benchmarks.batch_loop
 	$(BIN)/python -m benchmarks.batch_loop --nodes 3
+	$(BIN)/python -m benchmarks.payloads
 	$(BIN)/python -m benchmarks.group
 	$(BIN)/python -m benchmarks.partitions
 	$(BIN)/python -m benchmarks.outbox
