@@ -1,0 +1,50 @@
+"""Fingerprints, stored results, errors and a rerun's arguments are those of earlier releases.
+
+GENERATED_SEEDS  Another range of seeds, such as "1000 5000".
+"""
+
+import json
+import os
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.compatibility.upgrade import releases
+
+pytestmark = [pytest.mark.history, pytest.mark.timeout(3600)]
+
+SEEDS = os.environ.get("GENERATED_SEEDS", "0 200").split()
+RELEASES = list(releases.COMMITS)[list(releases.COMMITS).index("0.8") :]
+
+
+def observe(source, uri):
+    output = releases.python(
+        "-m",
+        f"{__package__}.generated_calls",
+        uri,
+        *SEEDS,
+        source=source,
+        cwd=releases.HERE.parents[2],
+        PYTHONHASHSEED="0",
+    )
+    return [json.loads(line) for line in output.splitlines()]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_generated_calls_behave_as_in_the_release(release, admin, uri, database_name, tmp_path):
+    sources = (releases.extract(release, tmp_path), releases.CURRENT)
+    other_database = f"{database_name}_released"
+    uris = (uri.replace(database_name, other_database), uri)
+
+    with ThreadPoolExecutor() as pool:
+        released, current = pool.map(observe, sources, uris)
+    admin.drop_database(other_database)
+
+    for expected, observed in zip(released, current, strict=True):
+        assert observed == expected, f"seed {expected['seed']}"
+    # Otherwise a mistake in the generator could make both sides fail alike.
+    stored = [case for case in current if case["records"]]
+    assert len(stored) > len(current) / 2
+    assert len({case["shape"] for case in stored if len(case["attempts"]) > 1}) == 6
+    assert any("result_v2" in case["records"][0] for case in stored)
+    assert any("arguments_after" in case["records"][0] for case in stored)
