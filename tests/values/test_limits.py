@@ -1,5 +1,9 @@
 """The stated limits: what is within them works, and what is not is refused clearly."""
 
+import tracemalloc
+from dataclasses import dataclass
+from decimal import Decimal
+
 import pytest
 
 from saferetry.errors import ConfigurationError
@@ -57,6 +61,59 @@ async def test_result_beyond_its_limit_commits_nothing(service, handle):
             await done(handle("k", result=result))
     assert service.stored() == []
     assert service.runs == 3
+
+
+@sync_only
+async def test_memory_for_an_argument_does_not_grow_with_its_depth(handle):
+    def peak_for(depth):
+        argument = [{"price": Decimal(1)} for _ in range(500)]
+        for _ in range(depth):
+            argument = {"a": argument}
+        tracemalloc.start()
+        try:
+            handle(depth, argument)
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    handle("warm-up")
+    assert peak_for(190) < 2 * peak_for(1)
+
+
+@sync_only
+@pytest.mark.parametrize("argument", ["secret\ud800", {"secret\ud800": 1}])
+async def test_argument_with_a_lone_surrogate_is_told_so(handle, argument):
+    with pytest.raises(ConfigurationError, match="'argument' contains a lone surrogate") as error:
+        handle("k", argument)
+    assert "secret" not in str(error.value)
+
+
+@sync_only
+@pytest.mark.parametrize(
+    ("result", "cause"),
+    [("secret\ud800", "a lone surrogate"), ({"secret": [2**64]}, "an integer beyond")],
+)
+async def test_result_with_an_unstorable_scalar_is_told_so(service, handle, result, cause):
+    with pytest.raises(ConfigurationError, match=f"result.* contains {cause}") as error:
+        handle("k", result=result)
+    assert "secret" not in str(error.value)
+    assert "nnotat" not in str(error.value)
+    assert service.stored() == []
+
+
+@dataclass
+class Note:
+    text: str
+
+
+@sync_only
+async def test_model_with_a_lone_surrogate_is_told_so(service):
+    @service.once()
+    async def handle(key) -> Note:
+        return Note("\ud800")
+
+    with pytest.raises(ConfigurationError, match=r"result.* contains a lone surrogate"):
+        handle("k")
 
 
 @sync_only

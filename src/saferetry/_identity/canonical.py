@@ -7,14 +7,17 @@ from collections.abc import Mapping
 from decimal import Decimal
 from enum import Enum
 from typing import Any
+from uuid import UUID
 
 import bson
 from bson import Code, ObjectId
 
 from saferetry._base.blame import UnusableValueError
+from saferetry._base.clock import DATE_TYPES
 from saferetry._driver.topology import namespace_of
 from saferetry._identity.messages import MessageIdentity
-from saferetry._identity.values import INT64_RANGE, normal_number, reduce
+from saferetry._identity.values import INT64_RANGE, content_of, normal_number, reduce
+from saferetry._values.models import is_mere_model_class
 from saferetry._values.protobuf import without_struct
 from saferetry._values.serialization import (
     SCALAR_TYPES,
@@ -29,6 +32,8 @@ MAX_DEPTH = 200  # MongoDB accepts no deeper document
 
 _ANY_SET = Code("set")  # its members are in the details
 _OWN_FORM = SCALAR_TYPES - {float}  # canonical as they are, unless BSON refuses them
+_NEVER_CONVERTED = (_OWN_FORM - {int}) | {DATE_TYPES[0], ObjectId, UUID}
+_TEXT = frozenset({str})
 
 
 def encode(name: str, value: object, *, normal: bool) -> bytes:
@@ -44,6 +49,11 @@ def encode(name: str, value: object, *, normal: bool) -> bytes:
         )
     except RecursionError:
         raise too_deep(name) from None
+    except UnicodeEncodeError:
+        raise UnusableValueError(
+            f"the argument {name!r} contains a lone surrogate, which is not valid Unicode: pass "
+            "such text as bytes, or replace that character. The handler did not run"
+        ) from None  # the original error holds the text
     except UNENCODABLE as exc:
         error_type = ConfigurationError if is_unknown_class(exc) else UnusableValueError
         raise error_type(
@@ -94,23 +104,49 @@ def _canonical(value: Any, depth: int, *, normal: bool) -> object:
     """Sort keys, unify equal numbers, and convert the types that BSON lacks."""
     if depth > MAX_DEPTH:
         raise RecursionError
-    if type(value) is int:
+    kind: type = type(value)
+    if kind is dict:
+        return _canonical_mapping(value, depth, normal=normal)
+    if kind is Decimal:
+        return normal_number(value) if normal else _canonical_leaf(value, normal=False)
+    if kind is int:
         return value if value in INT64_RANGE else normal_number(Decimal(value))
-    if type(value) in SCALAR_TYPES and (type(value) is not float or value % 1):
+    if kind in _NEVER_CONVERTED or (kind is float and value % 1):
         return value
-    if type(value) is dict or isinstance(value, Mapping):
-        value = value if type(value) is dict else without_struct(value)
-        keys = sorted(value, key=str)
-        if isinstance(value.get("_id"), ObjectId):  # PyMongo adds one to a document on insert
-            keys = [key for key in keys if key != "_id"]
-        return {str(key): _canonical(value[key], depth + 1, normal=normal) for key in keys}
-    if isinstance(value, list | tuple):
+    if is_mere_model_class(kind):
+        return _canonical_mapping(content_of(value, normal=normal), depth, normal=normal)
+    if kind is not list and isinstance(value, Mapping):
+        return _canonical_mapping(without_struct(value), depth, normal=normal)
+    if isinstance(value, (list, tuple)):
         return [_canonical(each, depth + 1, normal=normal) for each in value]
     if isinstance(value, Enum):
         return _canonical(value.value, depth, normal=normal)
     if reduced := reduce(value, normal=normal):
         return _canonical(reduced.content, depth, normal=normal)
     return _canonical_leaf(value, normal=normal)
+
+
+def _canonical_mapping(mapping: Mapping[Any, Any], depth: int, *, normal: bool) -> object:
+    has_text_keys = _TEXT.issuperset(map(type, mapping))
+    keys = sorted(mapping) if has_text_keys else sorted(mapping, key=str)
+    document_id = mapping.get("_id")
+    if document_id is not None and isinstance(document_id, ObjectId):
+        keys = [key for key in keys if key != "_id"]  # PyMongo adds one to a document on insert
+    if keys and depth >= MAX_DEPTH:
+        raise RecursionError
+    canonical = {}
+    for key in keys:
+        item = mapping[key]
+        kind = type(item)
+        # Most items stay as they are, and a call for each would double the time.
+        if not (
+            kind in _NEVER_CONVERTED
+            or (kind is int and item in INT64_RANGE)
+            or (kind is float and item % 1)
+        ):
+            item = _canonical(item, depth + 1, normal=normal)
+        canonical[key if has_text_keys else str(key)] = item
+    return canonical
 
 
 def _canonical_leaf(value: object, *, normal: bool) -> object:

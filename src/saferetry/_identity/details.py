@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime as dt
+import functools
 import hashlib
 import json
 import math
@@ -16,19 +17,20 @@ from decimal import Decimal
 from enum import Enum
 from itertools import chain
 from typing import Any
+from uuid import UUID
 
 from bson import ObjectId
 
 from saferetry._driver.topology import namespace_of
 from saferetry._identity.canonical import encode
-from saferetry._identity.values import reduce
-from saferetry._values.models import is_model, is_secret
+from saferetry._identity.paths import PairHash, Path, Place
+from saferetry._identity.values import content_of, kind_of_model, reduce
+from saferetry._values.models import is_mere_model_class, is_model, is_secret
 from saferetry._values.protobuf import without_struct
 from saferetry._values.serialization import SCALAR_TYPES
 from saferetry.errors import ConfigurationError
 
-Path = tuple[str, ...]  # a parameter's name, followed by keys and indexes
-
+_WITHOUT_DETAILS = SCALAR_TYPES | {ObjectId, UUID}
 _MAX_ID_HASHES = 1000  # bounds the record's size; more `_id`s share hashes
 
 
@@ -47,97 +49,149 @@ class ArgumentDetails:
         self.models: list[object] = []
         self.has_normal_form = False
         self._normal = normal
-        self._values: list[tuple[Path, str]] = []
-        self._microseconds: list[tuple[Path, str]] = []
-        self._ids: dict[Path, str] = {}  # for every mapping; empty if its `_id` is no ObjectId
+        self._root = Place()
+        self._path: list[str] = []  # of the value that is being added
+        self._is_empty = True  # whether nothing has been found but mappings without an `_id`
 
     def add(self, path: Path, value: object) -> None:
         """Add what the canonical BSON of a value leaves out."""
-        if type(value) in SCALAR_TYPES:
-            return
-        if type(value) is dict or isinstance(value, Mapping):
-            self._add_mapping(path, value if type(value) is dict else without_struct(value))
-        elif isinstance(value, list | tuple):
-            for index, item in enumerate(value):
-                if type(item) not in SCALAR_TYPES:
-                    self.add((*path, str(index)), item)
-        elif isinstance(value, Enum):
-            if value != value.value:  # an `IntEnum` or `StrEnum` equals its value
-                self._values.append((path, f"enum {type(value).__name__}"))
-            self.add(path, value.value)
-        elif isinstance(value, dt.datetime):
-            if value.microsecond % 1000:
-                self._microseconds.append((path, str(value.microsecond)))
-        else:
-            self._add_beyond_bson(path, value)
-
-    def _add_beyond_bson(self, path: Path, value: object) -> None:
-        if isinstance(value, Decimal):
-            self.has_normal_form = True
-            if not self._normal:
-                self._values.append((path, "not text"))
-        elif isinstance(value, dt.date) or namespace_of(value) is not None:
-            self._values.append((path, "not text"))
-        elif reduced := reduce(value, normal=self._normal):
-            if is_model(value):
-                self.models.append(value)
-                self.has_normal_form = True
-            self._values.append((path, reduced.kind))
-            self.add(path, reduced.content)
-        elif isinstance(value, set | frozenset):
-            for member in value:
-                self._add_member(path, member)
-
-    def _add_member(self, path: Path, member: object) -> None:
-        """Add a value that has no position, and so shares its path with others."""
-        details = ArgumentDetails(normal=self._normal)
-        details.add_whole(path, member)
-        self.has_normal_form |= details.has_normal_form
-        self._values.append((path, json.dumps(details.as_document())))
+        if type(value) not in SCALAR_TYPES:
+            self._add(self._begin_at(path), value)
 
     def add_whole(self, path: Path, value: object) -> None:
         """Add a value that version 1 leaves out entirely."""
-        encoded = encode(path[0], value, normal=self._normal)
-        self._values.append((path, hashlib.sha256(encoded).hexdigest()))
-        self.add(path, value)
+        self._add_whole(self._begin_at(path), value)
 
-    def _add_mapping(self, path: Path, mapping: Mapping[Any, Any]) -> None:
+    def _begin_at(self, path: Path) -> Place:
+        self._path = list(path)
+        return functools.reduce(Place.child, path, self._root)
+
+    def _add_item(self, place: Place, key: str, item: object, *, whole: bool = False) -> None:
+        self._path.append(key)
+        if whole:
+            self._add_whole(place.child(key), item)
+        else:
+            self._add(place.child(key), item)
+        self._path.pop()
+
+    def _add(self, place: Place, value: Any) -> None:
+        kind: type = type(value)
+        if kind in _WITHOUT_DETAILS:
+            return
+        if kind is dict:
+            self._add_mapping(place, value)
+        elif kind is Decimal:
+            self._add_beyond_bson(place, value)
+        elif is_mere_model_class(kind):
+            self._note_model(value)
+            self._describe(place, kind_of_model(value))
+            self._add_mapping(place, content_of(value, normal=self._normal))
+        elif kind is not list and isinstance(value, Mapping):
+            self._add_mapping(place, without_struct(value))
+        elif isinstance(value, (list, tuple)):
+            self._add_sequence(place, value)
+        elif isinstance(value, Enum):
+            if value != value.value:  # an `IntEnum` or `StrEnum` equals its value
+                self._describe(place, f"enum {type(value).__name__}")
+            self._add(place, value.value)
+        elif isinstance(value, dt.datetime):
+            if value.microsecond % 1000:
+                place.microseconds = [*(place.microseconds or ()), str(value.microsecond)]
+                self._is_empty = False
+        else:
+            self._add_beyond_bson(place, value)
+
+    def _note_model(self, model: object) -> None:
+        self.models.append(model)
+        self.has_normal_form = True
+
+    def _describe(self, place: Place, description: str) -> None:
+        if place.values is None:
+            place.values = []
+        place.values.append(description)
+        self._is_empty = False
+
+    def _add_beyond_bson(self, place: Place, value: object) -> None:
+        if isinstance(value, Decimal):
+            self.has_normal_form = True
+            if not self._normal:
+                self._describe(place, "not text")
+        elif isinstance(value, dt.date) or namespace_of(value) is not None:
+            self._describe(place, "not text")
+        elif reduced := reduce(value, normal=self._normal):
+            if is_model(value):
+                self._note_model(value)
+            self._describe(place, reduced.kind)
+            self._add(place, reduced.content)
+        elif isinstance(value, set | frozenset):
+            for member in value:
+                self._add_member(place, member)
+
+    def _add_member(self, place: Place, member: object) -> None:
+        """Add a value that has no position, and so shares its path with others."""
+        details = ArgumentDetails(normal=self._normal)
+        details.add_whole(tuple(self._path), member)
+        self.has_normal_form |= details.has_normal_form
+        self._describe(place, json.dumps(details.as_document()))
+
+    def _add_whole(self, place: Place, value: object) -> None:
+        encoded = encode(self._path[0], value, normal=self._normal)
+        self._describe(place, hashlib.sha256(encoded).hexdigest())
+        self._add(place, value)
+
+    def _add_sequence(self, place: Place, items: Iterable[object]) -> None:
+        for index, item in enumerate(items):
+            if type(item) not in _WITHOUT_DETAILS:
+                self._add_item(place, str(index), item)
+
+    def _add_mapping(self, place: Place, mapping: Mapping[Any, Any]) -> None:
         document_id = mapping.get("_id")
-        self._ids[path] = str(document_id) if isinstance(document_id, ObjectId) else ""
+        place.document_id = ""
+        if document_id is not None and isinstance(document_id, ObjectId):
+            place.document_id = str(document_id)
+            self._is_empty = False
         if type(mapping) is not dict:
-            self._add_repeated_fields(path, mapping)
+            self._add_repeated_fields(place, mapping)
         for key, item in mapping.items():
             if isinstance(key, str):
-                if type(item) not in SCALAR_TYPES:
-                    self.add((*path, key), item)
+                if type(item) not in _WITHOUT_DETAILS:
+                    self._add_item(place, key, item)
             elif str(key) in mapping:  # version 1 keeps only one of the two
-                self.add_whole((*path, f"\0{key}"), [item, mapping[str(key)]])
+                self._add_item(place, f"\0{key}", [item, mapping[str(key)]], whole=True)
             else:
-                self._values.append(((*path, str(key)), "key is not text"))
-                self.add((*path, str(key)), item)
+                self._describe(place.child(str(key)), "key is not text")
+                self._add_item(place, str(key), item)
                 if is_model(key) or is_secret(key):  # its text may hide a part of it
                     with contextlib.suppress(ConfigurationError):
-                        self._add_member(path, [key, item])
+                        self._add_member(place, [key, item])
 
-    def _add_repeated_fields(self, path: Path, mapping: Mapping[Any, Any]) -> None:
+    def _add_repeated_fields(self, place: Place, mapping: Mapping[Any, Any]) -> None:
         """Add all values of a web framework's form or query, where indexing returns only one."""
         get_all = getattr(type(mapping), "getlist", None) or getattr(type(mapping), "getall", None)
         if get_all is not None:
             for key in set(mapping):
                 if len(values := get_all(mapping, key)) > 1:
-                    self.add_whole((*path, str(key)), values)
+                    self._add_item(place, str(key), values, whole=True)
 
     def as_document(self) -> dict[str, str]:
         """Return the form that is stored, which is empty for most calls."""
-        document = {}
-        if self._values:
-            document["values"] = _hash(self._values)
-        if self._microseconds:
-            document["microseconds"] = _hash(self._microseconds)
-        if any(self._ids.values()):
-            bits = "".join("1" if self._ids[path] else "0" for path in sorted(self._ids))
+        if self._is_empty:
+            return {}
+        values, microseconds = PairHash(), PairHash()
+        ids = []
+        for path, place in self._root.descendants():
+            if place.values:
+                values.add(path, place.values)
+            if place.microseconds:
+                microseconds.add(path, place.microseconds)
+            if place.document_id is not None:
+                ids.append(place.document_id)
+        hashes = {"values": values, "microseconds": microseconds}
+        document = {name: each.finish() for name, each in hashes.items() if not each.is_empty}
+        if any(ids):
+            bits = "".join("1" if each else "0" for each in ids)
             document["id_mask"] = f"{int(bits, 2):x}"
-            document["ids"] = " ".join(map(_hash_ids, self._group_ids(document["id_mask"])))
+            document["ids"] = " ".join(map(_hash_ids, _group_ids(ids, document["id_mask"])))
         return document
 
     def matches(self, stored: Mapping[str, str]) -> bool:
@@ -157,27 +211,25 @@ class ArgumentDetails:
         PyMongo adds one on insert. So a repeated call has more of them if it passes the same dict
         again, and fewer if an earlier handler that inserted the dict is skipped this time.
         """
-        groups = self._group_ids(mask)
+        places = (place for _, place in self._root.descendants())
+        ids = [place.document_id for place in places if place.document_id is not None]
+        groups = _group_ids(ids, mask)
         if len(groups) != len(hashes):
             return False
-        has_more = sum(map(bool, self._ids.values())) > sum(map(bool, chain(*groups)))
+        has_more = sum(map(bool, ids)) > sum(map(bool, chain(*groups)))
         return all(
             _hash_ids(group) == expected if any(group) else not has_more
             for group, expected in zip(groups, hashes, strict=True)
         )
 
-    def _group_ids(self, mask: str) -> list[list[str]]:
-        """Return the `_id` of each mapping whose bit is set in a hexadecimal mask, in groups."""
-        bits = f"{int(mask, 16):b}".zfill(len(self._ids))
-        paths = sorted(self._ids)
-        ids = [self._ids[path] for path, bit in zip(paths, bits, strict=False) if bit == "1"]
-        size = math.ceil(len(ids) / _MAX_ID_HASHES) or 1
-        return [ids[start : start + size] for start in range(0, len(ids), size)]
+
+def _group_ids(all_ids: list[str], mask: str) -> list[list[str]]:
+    """Return the `_id` of each mapping whose bit is set in a hexadecimal mask, in groups."""
+    bits = f"{int(mask, 16):b}".zfill(len(all_ids))
+    ids = [each for each, bit in zip(all_ids, bits, strict=False) if bit == "1"]
+    size = math.ceil(len(ids) / _MAX_ID_HASHES) or 1
+    return [ids[start : start + size] for start in range(0, len(ids), size)]
 
 
 def _hash_ids(ids: list[str]) -> str:
     return hashlib.sha256(",".join(ids).encode()).hexdigest()[:16]
-
-
-def _hash(details: Iterable[tuple[Path, str]]) -> str:
-    return hashlib.sha256(json.dumps(sorted(details)).encode()).hexdigest()[:32]

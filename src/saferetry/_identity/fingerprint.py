@@ -12,10 +12,11 @@ from typing import Any
 from saferetry._base.validation import require
 from saferetry._driver.topology import namespace_of
 from saferetry._identity.canonical import encode, encode_message, too_deep
-from saferetry._identity.details import ArgumentDetails, Path
+from saferetry._identity.details import ArgumentDetails
 from saferetry._identity.invented_keys import with_invented_keys
 from saferetry._identity.keys import Key, batch_key, paths_of, require_parameter
 from saferetry._identity.messages import MessageIdentity, message_of
+from saferetry._identity.paths import Path
 from saferetry._identity.values import equals_default
 from saferetry._values.models import is_model
 from saferetry._values.serialization import SCALAR_TYPES

@@ -10,6 +10,7 @@ import dataclasses
 import datetime as dt
 import re
 from collections import OrderedDict, deque
+from collections.abc import Mapping
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from functools import cached_property
 from pathlib import PurePath
@@ -21,18 +22,24 @@ from bson import Code, ObjectId
 
 from saferetry._values.equality import is_faithful
 from saferetry._values.models import (
+    dataclass_fields,
     fields_of,
     is_instance,
     is_link,
     is_model,
+    is_pydantic_class,
     is_pydantic_model,
     is_secret,
+    pydantic_fields,
 )
+from saferetry._values.serialization import LEAF_TYPES
 
 INT64_RANGE = range(-(2**63), 2**63)
 
 _NO_ROUNDING = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN, traps=[])
 _CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple, deque, OrderedDict, str, int, Decimal)
+# The classes of the markers that a required field has as its default. No plain value equals one.
+_NO_DEFAULT = frozenset({type(dataclasses.MISSING).__name__, "PydanticUndefinedType"})
 _ID_AS_TEXT = re.compile(r"[0-9a-f]{24}|[0-9a-f]{8}(-?[0-9a-f]{4}){3}-?[0-9a-f]{12}")
 # The text of these modules' values, such as addresses and URLs, says all about them.
 _TEXT_MODULES = ("fractions", "ipaddress", "pydantic.networks", "zoneinfo")
@@ -47,11 +54,10 @@ class Reduced(NamedTuple):
 
 def reduce(value: Any, *, normal: bool) -> Reduced | None:
     """Return the exact or the normal form of a value, or None if it needs or has none."""
-    if isinstance(value, str | bytes | int | float | ObjectId | UUID | dt.date):
+    if isinstance(value, (str, bytes, int, float, ObjectId, UUID, dt.date)):
         return None
     if is_model(value):
-        name = type(value).__name__.partition("[")[0]
-        return Reduced(f"model {name}", _content_of(value, normal=normal))
+        return Reduced(kind_of_model(value), content_of(value, normal=normal))
     if is_secret(value):
         return Reduced("secret", value.get_secret_value())
     if isinstance(value, deque):
@@ -67,61 +73,87 @@ def reduce(value: Any, *, normal: bool) -> Reduced | None:
     return None
 
 
+def kind_of_model(model: object) -> str:
+    """Return the `Reduced.kind` of a model, which leaves out the arguments of a generic class."""
+    return f"model {type(model).__name__.partition('[')[0]}"
+
+
 def normal_number(number: Decimal) -> object:
     """Return one BSON value for all numbers that equal this one."""
-    if number.is_finite():
+    text = _NO_ROUNDING.to_sci_string(number.normalize(_NO_ROUNDING))
+    # The last decimal digit of any binary fraction is 5, which rules out most prices cheaply.
+    is_decimal_fraction = "." in text and "E" not in text and text[-1] != "5"
+    if not is_decimal_fraction and number.is_finite():
         if INT64_RANGE.start < number < INT64_RANGE.stop and number == int(number):
             return int(number)
         if Decimal.from_float(float(number)) == number:  # noqa: FURB164 - signals nothing
             return float(number)
-    return Code(_NO_ROUNDING.to_sci_string(number.normalize(_NO_ROUNDING)))  # equals no string
+    return Code(text)  # equals no string
 
 
-def _content_of(model: Any, *, normal: bool) -> dict[str, Any]:
+def content_of(model: Any, *, normal: bool) -> dict[str, Any]:
+    """Return the exact or the normal form of a model's fields and of its other state."""
     content = fields_of(model)
     if is_instance(model, "beanie", "Document"):
         # Beanie assigns these and its private attributes on insert, as PyMongo does `_id`.
         content.pop("revision_id", None)
         if isinstance(content.get("id"), ObjectId) and not _is_generated(model, "id"):
             content["_id"] = content.pop("id")
-    else:
-        content = _attributes_of(model) | content
+    elif attributes := _attributes_of(model, content):
+        content = attributes | content
     if normal:
-        for name, field in _declarations_of(model).items():
-            if name in content and (
-                _is_default(content[name], field) or _is_generated(model, name)
-            ):
-                del content[name]
+        _remove_defaults(model, content)
     return content
 
 
-def _attributes_of(model: Any) -> dict[str, Any]:
+def _remove_defaults(model: Any, content: dict[str, Any]) -> None:
+    for name, field in _declarations_of(model).items():
+        if name not in content:
+            continue
+        value, factory = content[name], field.default_factory
+        if factory is not None and factory is not dataclasses.MISSING:
+            if _is_default(value, field) or _is_generated(model, name):
+                del content[name]
+        elif type(value) in LEAF_TYPES and type(field.default).__name__ in _NO_DEFAULT:
+            continue
+        elif equals_default(value, field.default):
+            del content[name]
+
+
+def _attributes_of(model: Any, fields: Mapping[str, Any]) -> dict[str, Any]:
     """Return the state that a model may have besides its fields."""
-    if is_pydantic_model(model):
+    kind: Any = type(model)
+    if is_pydantic_class(kind):
+        private = dict(model.__pydantic_private__ or {})
+        if not (extra := model.model_extra):
+            return private
         # Where a field has an alias, an extra item can have its name.
-        extra = model.model_extra or {}
-        hidden = {f"extra {name}": extra[name] for name in extra.keys() & type(model).model_fields}
-        return hidden | dict(model.__pydantic_private__ or {})
+        hidden = {f"extra {name}": extra[name] for name in extra.keys() & kind.model_fields}
+        return hidden | private
+    attributes = getattr(model, "__dict__", {})
+    if attributes.keys() <= fields.keys():
+        return {}
     return {
         name: value
-        for name, value in getattr(model, "__dict__", {}).items()
-        if not name.startswith("__")
-        and not isinstance(getattr(type(model), name, None), cached_property)
+        for name, value in attributes.items()
+        if not name.startswith("__") and not isinstance(getattr(kind, name, None), cached_property)
     }
 
 
-def _declarations_of(model: Any) -> dict[str, Any]:
+def _declarations_of(model: Any) -> Mapping[str, Any]:
     """Return, by name, objects with the attributes `default` and `default_factory`."""
-    if is_pydantic_model(model):
-        return {**type(model).model_fields, **type(model).__private_attributes__}
-    fields = {field.name: field for field in dataclasses.fields(model)}
-    return {**fields, **getattr(type(model), "__pydantic_fields__", {})}
+    kind: Any = type(model)
+    if is_pydantic_class(kind):
+        fields, further = pydantic_fields(kind), kind.__private_attributes__
+    else:
+        fields, further = dataclass_fields(kind), getattr(kind, "__pydantic_fields__", None)
+    return {**fields, **further} if further else fields
 
 
 def _is_default(value: object, field: Any) -> bool:
     factory = field.default_factory
     if factory is type(value) and is_model(value):
-        return not _content_of(value, normal=True)
+        return not content_of(value, normal=True)
     return equals_default(value, factory() if _is_constant(factory) else field.default)
 
 

@@ -18,8 +18,10 @@ from saferetry._values.models import (
     is_instance,
     is_model,
     is_pydantic_model,
+    pydantic_fields,
     pydantic_models_in,
 )
+from saferetry._values.serialization import LEAF_TYPES
 
 _Unset = Mapping[str, Sequence[str]]
 
@@ -137,7 +139,7 @@ class Adapter:
         unset = {  # for `model_dump(exclude_unset=True)`
             path: sorted(names)
             for path, model in pydantic_models_in(value)
-            if (names := type(model).model_fields.keys() - model.model_fields_set)
+            if (names := pydantic_fields(type(model)).keys() - model.model_fields_set)
         }
         text = tagged_json.dumps(
             {"data": data, "by_alias": by_alias, "unset": unset}, self._as_json
@@ -164,13 +166,14 @@ def _check_nothing_replaced(data: Any, value: Any, path: str, unset: _Unset) -> 
     if is_instance(value, "pydantic.root_model", "RootModel"):
         _check_nothing_replaced(data, value.root, f"{path}/root", unset)
         return
-    if isinstance(data, list | tuple) and isinstance(value, list | tuple):
+    if isinstance(data, (list, tuple)) and isinstance(value, (list, tuple)):
         data, value = dict(enumerate(data)), dict(enumerate(value))
-    if not isinstance(data, Mapping) or not (is_model(value) or isinstance(value, Mapping)):
+    has_fields = is_model(value)
+    if not isinstance(data, (dict, Mapping)) or not (has_fields or isinstance(value, Mapping)):
         return
-    members = fields_of(value) if is_model(value) else value
+    members = fields_of(value) if has_fields else value
     pairs = [(key, key) for key in members if key in data]
-    if is_model(value):
+    if has_fields and len(pairs) < len(members):
         dropped = [key for key in data if key not in members and key not in unset.get(path, ())]
         absent = [name for name in members if name not in data]
         defaulted = [name for name in absent if _has_default(value, name)]
@@ -184,7 +187,8 @@ def _check_nothing_replaced(data: Any, value: Any, path: str, unset: _Unset) -> 
         if len(dropped) == len(renamed) == 1:
             pairs.append((dropped[0], renamed[0]))
     for key, name in pairs:
-        _check_nothing_replaced(data[key], members[name], f"{path}/{key}", unset)
+        if type(member := members[name]) not in LEAF_TYPES:
+            _check_nothing_replaced(data[key], member, f"{path}/{key}", unset)
 
 
 def _has_default(model: Any, name: str) -> bool:

@@ -7,7 +7,9 @@ import logging
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from decimal import Decimal
 from functools import cached_property
+from types import NoneType
 from typing import Any
 
 import bson
@@ -16,12 +18,14 @@ from saferetry._base.blame import UnusableValueError
 from saferetry._driver.types import AnyClient
 from saferetry._values.adapter import MismatchError, UnusableTypeError, data_in
 from saferetry._values.declared import DeclaredType
+from saferetry._values.models import is_mere_model_class
 from saferetry._values.serialization import (
     MAX_DOCUMENT_BYTES,
     STANDARD_CODEC,
     UNENCODABLE,
     codec_of,
     describe_type,
+    has_type_registry,
     is_unknown_class,
     is_write_result,
     round_trip,
@@ -32,6 +36,7 @@ from saferetry.errors import ConfigurationError, StoredValueError
 _log = logging.getLogger("saferetry")
 
 _MAX_BYTES_OF_BOTH_FORMS = MAX_DOCUMENT_BYTES - 2**16  # leaves room for the document's other fields
+_INT32_RANGE = range(-(2**31), 2**31)
 
 
 @dataclass(slots=True)
@@ -80,6 +85,9 @@ class ValueCodec:
         """
         if value is None:
             return Encoded(None, None)
+        kind: type = type(value)
+        if is_mere_model_class(kind) and not has_type_registry(client):
+            return self._encode_beyond_bson(value, None, client)
         try:
             plain = stored_form(value, client)
         except UNENCODABLE as exc:
@@ -100,11 +108,19 @@ class ValueCodec:
             return Encoded(decoded, plain, {})
         return Encoded(rebuilt, plain, typed)
 
-    def _encode_beyond_bson(self, value: object, refusal: Exception, client: AnyClient) -> Encoded:
+    def _encode_beyond_bson(
+        self, value: object, refusal: Exception | None, client: AnyClient
+    ) -> Encoded:
+        """Encode a value that BSON has refused, or a model, which it would be slow to refuse."""
         try:
             typed, rebuilt = self._type.dump(value, lenient=True)
             plain = stored_form(_approximate(data_in(typed["json"]), client), client)
         except (MismatchError, *UNENCODABLE) as exc:
+            refusal = refusal or _refusal_of(value, client) or exc
+            if problem := _explain_scalar(refusal) or _explain_scalar(exc):
+                raise UnusableValueError(
+                    f"{self._subject} cannot be stored: {problem}. Nothing was committed"
+                ) from None  # the original error may hold the value
             reason = exc if isinstance(exc, MismatchError) else "BSON cannot encode its content"
             kind = describe_type(value, refusal)
             is_about_class = is_unknown_class(refusal) and isinstance(exc, UnusableTypeError)
@@ -164,16 +180,43 @@ class ValueCodec:
             _log.warning("%s is stored as plain BSON, %s", self._subject, reason)
 
 
+def _refusal_of(value: object, client: AnyClient) -> Exception | None:
+    try:
+        stored_form(value, client)
+    except UNENCODABLE as exc:
+        return exc
+    return None
+
+
+def _explain_scalar(exc: Exception) -> str | None:
+    """Return the cause and the remedy if BSON has refused a text or a number for its value."""
+    if isinstance(exc, UnicodeEncodeError):
+        return (
+            "it contains a lone surrogate, which is not valid Unicode. Use bytes for such text, or "
+            "replace that character"
+        )
+    if isinstance(exc, OverflowError) and "8-byte ints" in str(exc):
+        return "it contains an integer beyond BSON's 64 bits. Use text for such a number"
+    return None
+
+
 def _as_bson(value: object) -> bytes:
     return bson.encode({"value": value}, codec_options=STANDARD_CODEC)
 
 
 def _approximate(data: object, client: AnyClient) -> object:
     """Return data in BSON's types, with text for the values that BSON lacks."""
-    if isinstance(data, str | float | None):
+    if isinstance(data, (str, float, bool, NoneType)):
         return data
+    if type(data) is int and data in _INT32_RANGE:
+        return data
+    if type(data) is Decimal and not has_type_registry(client):
+        return str(data)
     if isinstance(data, dict):
-        return {str(key).replace("\0", ""): _approximate(data[key], client) for key in data}
+        return {
+            str(key).replace("\0", ""): item if type(item) is str else _approximate(item, client)
+            for key, item in data.items()
+        }
     if isinstance(data, list | tuple | set | frozenset | deque):
         return [_approximate(item, client) for item in data]
     try:

@@ -11,6 +11,7 @@ from typing import Any
 from bson import Int64
 
 from saferetry._values.models import WRITE_RESULTS, arguments_of, fields_of, is_link, is_model
+from saferetry._values.serialization import LEAF_TYPES, SCALAR_TYPES
 
 # A type checker accepts the first where the second is declared.
 _PROMOTIONS = {(int, float), (Int64, int), (Int64, float)}
@@ -25,13 +26,14 @@ def is_faithful(original: Any, copy: Any, *, lenient: bool = False) -> bool:
         lenient: accept an equal value of another type, such as `Decimal(0)` for 0. The fields of
             a model are always compared this way.
     """
-    has_same_type = _class_of(original) is _class_of(copy)
+    kind = type(original)
+    if kind in LEAF_TYPES and kind is type(copy):
+        return _is_equal(original, copy, has_same_type=True)
+    has_same_type = kind is type(copy) or _class_of(original) is _class_of(copy)
     if is_model(original):
-        return has_same_type and is_faithful(fields_of(original), fields_of(copy), lenient=True)
+        return has_same_type and _has_same_items(fields_of(original), fields_of(copy), lenient=True)
     if isinstance(original, Mapping) and isinstance(copy, Mapping):
-        return original.keys() == copy.keys() and all(
-            is_faithful(item, copy[key], lenient=lenient) for key, item in original.items()
-        )
+        return _has_same_items(original, copy, lenient=lenient)
     if not (has_same_type or lenient or _is_promotion(original, copy)):
         return False
     if isinstance(original, list | tuple | deque) and isinstance(copy, list | tuple | deque):
@@ -45,7 +47,22 @@ def is_faithful(original: Any, copy: Any, *, lenient: bool = False) -> bool:
         return bool(original.ref == copy.ref)
     if has_same_type and isinstance(original, WRITE_RESULTS):
         return is_faithful(arguments_of(original), arguments_of(copy))
-    if has_same_type and isinstance(original, float | Decimal) and str(original) == str(copy):
+    return _is_equal(original, copy, has_same_type=has_same_type)
+
+
+def _has_same_items(original: Mapping[Any, Any], copy: Mapping[Any, Any], *, lenient: bool) -> bool:
+    if original.keys() != copy.keys():
+        return False
+    for key, item in original.items():
+        other = copy[key]
+        is_same_scalar = type(item) in SCALAR_TYPES and type(item) is type(other) and item == other
+        if not (is_same_scalar or is_faithful(item, other, lenient=lenient)):
+            return False
+    return True
+
+
+def _is_equal(original: object, copy: object, *, has_same_type: bool) -> bool:
+    if has_same_type and isinstance(original, (float, Decimal)) and str(original) == str(copy):
         return True  # NaN does not equal itself
     return bool(original == copy) or _is_same_time(original, copy)
 

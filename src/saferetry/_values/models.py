@@ -9,7 +9,10 @@ import dataclasses
 import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
+from enum import Enum
+from functools import lru_cache
 from typing import Any
+from uuid import UUID
 
 from pymongo.results import (
     BulkWriteResult,
@@ -20,7 +23,8 @@ from pymongo.results import (
     UpdateResult,
 )
 
-from saferetry._values.serialization import SCALAR_TYPES
+from saferetry._values.objects import native_base_of
+from saferetry._values.serialization import LEAF_TYPES
 
 WRITE_RESULTS = (
     BulkWriteResult,
@@ -37,17 +41,62 @@ def is_instance(value: object, module: str, *names: str) -> bool:
     if module not in sys.modules:
         return False
     namespace = vars(sys.modules[module])
-    return any(namespace.get(name) in type(value).__mro__ for name in names)
+    bases = type(value).__mro__
+    for name in names:  # noqa: SIM110 - a generator takes three times as long
+        if namespace.get(name) in bases:
+            return True
+    return False
 
 
 def is_pydantic_model(value: object) -> bool:
     """Return whether a value is a model of Pydantic 2."""
-    return hasattr(type(value), "__pydantic_fields_set__")
+    kind: type = type(value)
+    return is_pydantic_class(kind)
 
 
 def is_model(value: object) -> bool:
     """Return whether a value is a Pydantic model or a dataclass instance."""
-    return is_pydantic_model(value) or dataclasses.is_dataclass(type(value))
+    kind: type = type(value)
+    return _is_model_class(kind)
+
+
+@lru_cache(maxsize=1024)
+def is_pydantic_class(kind: type) -> bool:
+    """Return whether a class is that of a model of Pydantic 2."""
+    return hasattr(kind, "__pydantic_fields_set__")
+
+
+@lru_cache(maxsize=1024)
+def _is_model_class(kind: type) -> bool:
+    return is_pydantic_class(kind) or dataclasses.is_dataclass(kind)
+
+
+@lru_cache(maxsize=1024)
+def is_mere_model_class(kind: type) -> bool:
+    """Return whether a class's instances are models, and not also mappings, BSON values or proxies.
+
+    Such a value needs none of the other checks of its type.
+    """
+    return (
+        _is_model_class(kind)
+        and native_base_of(kind) is object
+        and not issubclass(kind, (Mapping, Enum, UUID))
+        and not hasattr(kind, "_type_marker")
+        and not any("__class__" in vars(base) for base in kind.__mro__[:-1])
+    )
+
+
+@lru_cache(maxsize=1024)
+def dataclass_fields(kind: type) -> Mapping[str, dataclasses.Field[Any]]:
+    """Return the fields of a dataclass by name."""
+    return {field.name: field for field in dataclasses.fields(kind)}
+
+
+def pydantic_fields(kind: Any) -> Mapping[str, Any]:
+    """Return a class's `model_fields`. They are not cached, because a rebuild can change them."""
+    # Since Pydantic 2.10, `model_fields` is a slow property that returns this attribute.
+    fields: Mapping[str, Any] = getattr(kind, "__pydantic_fields__", None) or kind.model_fields
+    return fields
 
 
 def is_secret(value: object) -> bool:
@@ -62,28 +111,30 @@ def is_link(value: object) -> bool:
 
 def fields_of(model: Any) -> dict[str, Any]:
     """Return all fields of a model, including those that its serializer or `==` leaves out."""
-    if is_pydantic_model(model):
-        names = list(type(model).model_fields)
-        extra = model.model_extra or {}
+    kind: Any = type(model)
+    if is_pydantic_class(kind):
+        names, extra = pydantic_fields(kind), model.model_extra
     else:
-        names = [field.name for field in dataclasses.fields(model)]
-        extra = {}
-    return extra | {name: getattr(model, name) for name in names if hasattr(model, name)}
+        names, extra = dataclass_fields(kind), None
+    try:
+        fields = {name: getattr(model, name) for name in names}
+    except AttributeError:
+        fields = {name: getattr(model, name) for name in names if hasattr(model, name)}
+    return extra | fields if extra else fields
 
 
 def pydantic_models_in(value: object, path: str = "") -> Iterator[tuple[str, Any]]:
     """Yield the Pydantic models that a value is or holds, each with its path."""
-    if type(value) in SCALAR_TYPES:
-        return
-    if is_pydantic_model(value):
-        yield path, value
     if is_model(value):
+        if is_pydantic_model(value):
+            yield path, value
         value = fields_of(value)
-    elif isinstance(value, list | tuple | deque):
+    elif isinstance(value, (list, tuple, deque)):
         value = dict(enumerate(value))
-    if isinstance(value, Mapping):
+    if isinstance(value, (dict, Mapping)):
         for key, item in value.items():
-            yield from pydantic_models_in(item, f"{path}/{key}")
+            if type(item) not in LEAF_TYPES:
+                yield from pydantic_models_in(item, f"{path}/{key}")
 
 
 def arguments_of(result: Any) -> list[object]:

@@ -57,17 +57,30 @@ def hides_dict(kind: type) -> bool:
     return bool(kind.__dictoffset__) and not is_genuine
 
 
+def has_ordinary_dict(kind: type) -> bool:
+    """Return whether a class's instances have a `__dict__`, and show it as it is."""
+    return bool(kind.__dictoffset__) and not hides_dict(kind)
+
+
 def is_cached_property(owner: object, name: str) -> bool:
     """Recognise that of `functools`, and those of Django and others, which are named alike."""
-    member = inspect.getattr_static(type(owner), name, None)
+    kind: type = type(owner)
+    return _has_cached_property(kind, name)
+
+
+@lru_cache(maxsize=4096)
+def _has_cached_property(kind: type, name: str) -> bool:
+    member = inspect.getattr_static(kind, name, None)
     return type(member).__name__ == "cached_property"
 
 
 def items_of(container: Any, limit: int | None = None) -> list[object]:
     """Return the items of one of `CONTAINERS`, or a dict's values."""
-    if type(container) in (list, tuple):
+    base: Any = type(container)
+    if base in (list, tuple):
         return list(container[:limit])
-    base: Any = next(each for each in CONTAINERS if isinstance(container, each))
+    if base not in CONTAINERS:
+        base = next(each for each in CONTAINERS if isinstance(container, each))
     iterate = dict.values if base is dict else base.__iter__
     try:
         return list(islice(iterate(container), limit))
@@ -100,7 +113,7 @@ def slots_of(value: object) -> dict[MemberDescriptorType, object]:
     """Return the values of an object's assigned slots."""
     kind: type = type(value)
     values = {}
-    for slot in _declared_slots(kind):
+    for slot in declared_slots(kind):
         try:
             values[slot] = slot.__get__(value)
         except AttributeError:  # not assigned
@@ -109,7 +122,8 @@ def slots_of(value: object) -> dict[MemberDescriptorType, object]:
 
 
 @lru_cache(maxsize=1024)
-def _declared_slots(kind: type) -> list[MemberDescriptorType]:
+def declared_slots(kind: type) -> list[MemberDescriptorType]:
+    """Return the slots of a class and its bases. The list must not be modified."""
     return [
         member
         for base in kind.__mro__

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import re
+from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
 import bson
+from bson import ObjectId
 from bson.binary import UuidRepresentation
 from bson.codec_options import CodecOptions, DatetimeConversion, TypeRegistry
 from bson.errors import BSONError
 
+from saferetry._base.clock import DATE_TYPES
 from saferetry._driver.types import AnyClient
 
 # Most values have one of these immutable types, and need neither copying nor converting.
 SCALAR_TYPES: frozenset[type] = frozenset({str, int, float, bool, bytes, type(None)})
+# Nor do these hold anything that could change, or a model. That is not true of their subclasses.
+LEAF_TYPES: frozenset[type] = SCALAR_TYPES | {*DATE_TYPES, Decimal, ObjectId, UUID}
 
 MAX_DOCUMENT_BYTES = 16 * 2**20
 
@@ -39,6 +45,12 @@ def codec_of(client: AnyClient) -> CodecOptions[Any]:
     if _CACHED_CODEC not in cache:
         cache[_CACHED_CODEC] = options.with_options(uuid_representation=UuidRepresentation.STANDARD)
     return cache[_CACHED_CODEC]
+
+
+def has_type_registry(client: AnyClient) -> bool:
+    """Return whether the client converts any classes that BSON lacks."""
+    registry = client.codec_options.type_registry
+    return bool(registry.codecs) or registry.fallback_encoder is not None
 
 
 def round_trip(value: object, client: AnyClient) -> Any:

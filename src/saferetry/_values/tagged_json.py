@@ -27,6 +27,7 @@ from saferetry._values.models import (
     fields_of,
     is_instance,
     is_link,
+    is_mere_model_class,
     is_model,
     is_secret,
 )
@@ -66,8 +67,13 @@ def loads(text: str) -> Any:
 
 
 def _encode(value: Any, fallback: Callable[[Any], object]) -> object:
-    if type(value) in _JSON_SCALARS:
+    kind: type = type(value)
+    if kind in _JSON_SCALARS:
         return value
+    if kind in (Decimal, UUID, ObjectId):
+        return {f"${kind.__name__}": str(value)}
+    if is_mere_model_class(kind):
+        return _encode_model(value, fallback)
     if isinstance(value, Enum):
         return _encode(value.value, fallback)
     if is_secret(value):
@@ -75,18 +81,35 @@ def _encode(value: Any, fallback: Callable[[Any], object]) -> object:
     if is_link(value):
         return _encode(value.ref, fallback)
     if is_model(value):
-        is_root = is_instance(value, "pydantic.root_model", "RootModel")
-        return _encode(value.root if is_root else fields_of(value), fallback)
+        return _encode_model(value, fallback)
     if isinstance(value, list):
         return [_encode(item, fallback) for item in value]
-    if isinstance(value, Mapping) and all(type(key) is str and key[:1] != "$" for key in value):
-        return {key: _encode(item, fallback) for key, item in value.items()}
+    if isinstance(value, Mapping) and _has_plain_keys(value):
+        return _encode_items(value, fallback)
     if isinstance(value, set | frozenset) and any(map(is_model, value)):
         return _encode(list(value), fallback)  # a set cannot hold the dicts that they become
     if tagged := _tag(value):
         tag, content = tagged
         return {tag: _encode(content, fallback)}
     return _encode(fallback(value), fallback)
+
+
+def _encode_model(model: Any, fallback: Callable[[Any], object]) -> object:
+    if is_instance(model, "pydantic.root_model", "RootModel"):
+        return _encode(model.root, fallback)
+    fields = fields_of(model)
+    return _encode_items(fields, fallback) if _has_plain_keys(fields) else _encode(fields, fallback)
+
+
+def _has_plain_keys(mapping: Mapping[Any, Any]) -> bool:
+    return all(type(key) is str and key[:1] != "$" for key in mapping)
+
+
+def _encode_items(mapping: Mapping[str, Any], fallback: Callable[[Any], object]) -> object:
+    return {
+        key: item if type(item) in _JSON_SCALARS else _encode(item, fallback)
+        for key, item in mapping.items()
+    }
 
 
 def _tag(value: Any) -> tuple[str, object] | None:
