@@ -25,10 +25,11 @@ from saferetry._identity.messages import (
 from saferetry._identity.polled_batch import forget_decoded_body, is_wrapped_batch
 from saferetry._values.copying import DeepCopier
 from saferetry._values.models import is_instance, is_model
-from saferetry._values.serialization import SCALAR_TYPES
+from saferetry._values.serialization import LEAF_TYPES, SCALAR_TYPES
 
 T = TypeVar("T")
 _Container = dict[Any, Any] | list[Any] | deque[Any]
+_Items = dict[Any, Any] | list[Any]
 
 # These are restored in place, so that the caller sees the changes of the final attempt, such as a
 # generated `_id`. Subclasses may have rules of their own, and are copied.
@@ -72,8 +73,8 @@ class ArgumentSnapshot:
         if instance is not None:
             self.odm.search(instance)
         # Each container with its original items, by the container's `id`.
-        self._containers: dict[int, tuple[_Container, dict[Any, Any]]] = {}
-        self._messages: list[MessageSnapshot] = []
+        self._containers: dict[int, tuple[_Container, _Items]] = {}
+        self._messages = MessageSnapshot()
         # The function that replaces a message's key or value, with a copy of the original.
         self._payloads: list[tuple[Callable[[object], None], object]] = []
         self._given = dict(arguments)
@@ -93,8 +94,12 @@ class ArgumentSnapshot:
         """Return whether the caller's objects may differ, other than by an `_id` from an insert."""
         return (
             self._given != self._arguments
-            or any(_has_other_items(*pair) for pair in self._containers.values())
-            or any(message.has_changed() for message in self._messages)
+            or any(
+                _has_other_items(container, saved)
+                for container, saved in self._containers.values()
+                if type(container) is not type(saved) or container != saved  # a quicker test
+            )
+            or self._messages.has_changed()
             or self.odm.has_changed()
         )
 
@@ -103,44 +108,57 @@ class ArgumentSnapshot:
         in_place = {address: container for address, (container, _) in self._containers.items()}
         self._copier = self._originals.for_its_copies(in_place | self.odm.documents)
         self.odm.restore()
-        for message in self._messages:
-            message.restore()
+        self._messages.restore()
         for replace, saved in self._payloads:
             replace(self._fresh(saved))
         for container, saved in self._containers.values():
-            items = {key: self._fresh(item) for key, item in saved.items()}
-            if isinstance(container, list):
-                container[:] = items.values()
-            elif isinstance(container, dict):
-                if list(container) != list(items):  # avoided if possible: others may be reading
-                    container.clear()
-                container.update(items)
-            else:
-                container.clear()
-                container.extend(items.values())
+            self._refill(container, saved)
         return {name: self._fresh(value) for name, value in self._arguments.items()}
+
+    def _refill(self, container: Any, saved: _Items) -> None:
+        if isinstance(saved, dict):
+            items = {key: self._fresh(item) for key, item in saved.items()}
+            if list(container) != list(items):  # avoided if possible: others may be reading
+                container.clear()
+            container.update(items)
+        elif isinstance(container, list):
+            container[:] = map(self._fresh, saved)
+        else:
+            members = list(map(self._fresh, saved))
+            container.clear()
+            container.extend(members)
 
     def _save(self, value: Any) -> Any:
         """Return a container itself after saving its items, and a copy of any other value."""
-        if type(value) in SCALAR_TYPES:
+        kind = type(value)
+        if kind in _RESTORED_IN_PLACE:
+            if id(value) not in self._containers:
+                self._save_items(value)
             return value
-        if type(value) is tuple:
+        if kind in LEAF_TYPES:
+            return value
+        if kind is tuple:
             return tuple(map(self._save, value))
-        if type(value) not in _RESTORED_IN_PLACE:
-            self.odm.search(value)
-            if self._save_payloads(value):
-                return self._copy(value)
-            return _PlainCopy(self._copier.deep_copy(value))
-        if id(value) not in self._containers:
-            saved: dict[Any, Any] = {}
-            self._containers[id(value)] = (value, saved)  # first, because it may contain itself
-            items = value.items() if isinstance(value, dict) else enumerate(value)
-            if type(value) is list and (poll := MessageSnapshot.of_undecoded(value)):
-                self._messages.append(poll)
-                saved.update(items)
-            else:
-                saved.update({key: self._save(item) for key, item in items})
-        return value
+        self.odm.search(value)
+        if self._save_payloads(value):
+            return self._copy(value)
+        return _PlainCopy(self._copier.deep_copy(value))
+
+    def _save_items(self, container: _Container) -> None:
+        saved: Any
+        items: Iterable[tuple[Any, object]]
+        if isinstance(container, dict):
+            saved = dict(container)
+            items = saved.items()
+        else:
+            saved = list(container)
+            items = enumerate(saved)
+        self._containers[id(container)] = (container, saved)  # first, as it may contain itself
+        if type(container) is list and self._messages.add_undecoded(container):
+            return
+        for key, item in items:
+            if type(item) not in LEAF_TYPES:
+                saved[key] = self._save(item)
 
     def _save_payloads(self, value: object) -> bool:
         """Save what deserializers have made of a message, which is not copied itself.
@@ -152,7 +170,7 @@ class ArgumentSnapshot:
         if message is None:
             return True
         raw_message = unwrap(value)
-        self._messages.append(MessageSnapshot([raw_message], [message.headers]))
+        self._messages.add(raw_message, message)
         for field in ("key", "value"):
             payload = getattr(message, field)
             if (saved := self._save_payload(payload)) is not payload:
@@ -162,6 +180,8 @@ class ArgumentSnapshot:
         return True
 
     def _save_payload(self, payload: object) -> object:
+        if type(payload) in LEAF_TYPES:
+            return payload
         if is_model(payload):
             self.odm.add(payload, self._copy_member)
             return payload
@@ -174,6 +194,8 @@ class ArgumentSnapshot:
         return payload if saved is payload else _PlainCopy(saved)
 
     def _fresh(self, saved: Any) -> Any:
+        if type(saved) in LEAF_TYPES:
+            return saved
         if isinstance(saved, _PlainCopy):
             return self._copier.deep_copy(saved.value)
         forget_decoded_body(saved)
@@ -210,8 +232,10 @@ def _setter_of(message: object, field: str) -> Callable[[object], None] | None:
     return partial(setattr, message, field)
 
 
-def _has_other_items(container: _Container, saved: dict[Any, Any]) -> bool:
-    items = dict(container.items() if isinstance(container, dict) else enumerate(container))
+def _has_other_items(container: _Container, saved: _Items) -> bool:
+    if not isinstance(container, dict):
+        return list(container) != saved
+    items = dict(container)
     if "_id" not in saved and isinstance(items.get("_id"), ObjectId):
         del items["_id"]
     return items != saved

@@ -15,7 +15,6 @@ import copyreg
 import threading
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping
-from dataclasses import dataclass
 from enum import Enum
 from itertools import chain
 from pathlib import PurePath
@@ -27,6 +26,7 @@ from bson import ObjectId
 from pymongo.common import BaseObject
 
 from saferetry._base.clock import DATE_TYPES
+from saferetry._values.models import is_mere_model_class
 from saferetry._values.objects import (
     CONTAINERS,
     dict_of,
@@ -45,17 +45,10 @@ _NEVER_COPIED = (type, FunctionType, Enum)
 _WITHOUT_DATA = (type(threading.Lock()), type(threading.RLock()), BaseObject)
 
 
-@dataclass(slots=True)
-class _State:
-    """What an object holds itself, without what its members hold."""
-
-    attributes: dict[str, object]
-    others: list[object]  # its slots, and its items or what a built-in class keeps
-    shape: tuple[object, ...]  # its class and its assigned slots
-
-    @property
-    def members(self) -> list[object]:
-        return [*self.attributes.values(), *self.others]
+# What an object holds itself, without what its members hold: its shape, which is its class, its
+# assigned slots and its attributes' names, and then its members. Those are its attributes, its
+# slots, and its items or what a built-in class keeps. Plain tuples spare the garbage collector.
+_State = tuple[tuple[object, ...], tuple[object, ...]]
 
 
 class ChangeWatch:
@@ -68,8 +61,9 @@ class ChangeWatch:
     def __init__(self, copies: Mapping[int, object]) -> None:
         self._copies = copies
         # All of these are by `id`. The state is None if changes cannot be seen.
-        self._states: dict[int, tuple[object, _State | None]] = {}
-        self._holders: defaultdict[int, list[int]] = defaultdict(list)
+        self._owners: dict[int, object] = {}
+        self._states: dict[int, _State | None] = {}
+        self._holdings: list[tuple[int, int]] = []  # a member, and an object that holds it
 
     def add(self, copied: object, parts: Iterable[object]) -> None:
         """Watch an object that has just been copied, and all that was copied with it.
@@ -78,24 +72,27 @@ class ChangeWatch:
             copied: the original.
             parts: the originals that were copied with it, including those behind a proxy.
         """
+        copies = self._copies
         pending = [copied]
         while pending:
             owner = pending.pop()
-            if id(owner) in self._states:
+            address = id(owner)
+            if address in self._owners:
                 continue
             state = _state_of(owner)
-            if type(self._copies.get(id(owner), owner)) is not type(owner):
+            if type(copies.get(address, owner)) is not type(owner):
                 # The copy of a proxy is that of its target, which may hold constants.
                 pending.extend(parts)
                 state, parts = None, ()
-            for member in self._unshared_members(owner, state):
+            for member in self._unshared_members(owner, state[1]) if state else ():
                 # A class's own rules may have copied it in some way of their own, or dropped it.
-                if id(member) in self._copies or type(member) in CONTAINERS:
-                    self._holders[id(member)].append(id(owner))
+                if id(member) in copies or type(member) in CONTAINERS:
+                    self._holdings.append((id(member), address))
                     pending.append(member)
                 elif not issubclass(type(member), _WITHOUT_DATA):
                     state = None
-            self._states[id(owner)] = (owner, state)
+            self._owners[address] = owner
+            self._states[address] = state
 
     def reuse_unchanged(self, reset_in_place: Container[int]) -> dict[int, object]:
         """Return the unchanged objects by `id`.
@@ -103,43 +100,56 @@ class ChangeWatch:
         Args:
             reset_in_place: the `id` of each object whose changes are undone in another way.
         """
-        unchanged = {address: owner for address, (owner, _) in self._states.items()}
-        pending = [key for key, (owner, state) in self._states.items() if _differs(owner, state)]
+        holders = defaultdict(list)
+        for member, holder in self._holdings:
+            holders[member].append(holder)
+        unchanged = dict(self._owners)
+        pending = [key for key, owner in unchanged.items() if _differs(owner, self._states[key])]
         while pending:
             address = pending.pop()
             if unchanged.pop(address, None) is not None and address not in reset_in_place:
-                pending.extend(self._holders.get(address, ()))
+                pending.extend(holders.get(address, ()))
         return unchanged
 
-    def _unshared_members(self, owner: object, state: _State | None) -> list[object]:
+    def _unshared_members(self, owner: object, all_members: Iterable[object]) -> list[object]:
         """Return the members that an object's copy does not share with it."""
-        members = [
-            each
-            for each in (state.members if state else ())
-            if type(each) not in SCALAR_TYPES
-            and not issubclass(type(each), _NEVER_COPIED)
-            and self._copies.get(id(each)) is not each
-        ]
-        if all(map(self._copies.__contains__, map(id, members))):
+        copies = self._copies
+        members = []
+        are_all_copied = True
+        for member in all_members:
+            kind = type(member)
+            if kind in SCALAR_TYPES or issubclass(kind, _NEVER_COPIED):
+                continue
+            if id(member) not in copies:
+                are_all_copied = False
+            elif copies[id(member)] is member:
+                continue
+            members.append(member)
+        if are_all_copied or id(owner) not in copies:
             return members
-        of_copy = _state_of(self._copies[id(owner)]) if id(owner) in self._copies else None
-        shared = set(map(id, of_copy.members if of_copy else ()))
+        of_copy = _state_of(copies[id(owner)])
+        shared = set(map(id, of_copy[1] if of_copy else ()))
         return [each for each in members if id(each) not in shared]
 
 
 def _state_of(owner: Any) -> _State | None:
-    kind = type(owner)
-    if kind in _IMMUTABLE or issubclass(kind, PurePath):  # a path fills caches
-        return _State({}, [], ())
+    kind: Any = type(owner)
     try:
+        if kind is list or kind is set:
+            return (), tuple(owner)
         if kind in CONTAINERS:
-            return _State({}, _content_of(owner), ())
-        if is_protobuf(owner):  # the implementation in Python also holds listeners and caches
+            return (), tuple(_content_of(owner))
+        if kind in _IMMUTABLE or issubclass(kind, PurePath):  # a path fills caches
+            return (), ()
+        is_mere_model = is_mere_model_class(kind)
+        # The implementation in Python also holds listeners and caches.
+        if not is_mere_model and is_protobuf(owner):
             message: Any = owner
-            return _State({}, [message.SerializePartialToString(deterministic=True)], (kind,))
-        slots = slots_of(owner)
-        attributes = dict(pairs_of(dict_of(owner)))
-        return _State(attributes, [*slots.values(), *_content_of(owner)], (kind, *slots))
+            return (kind,), (message.SerializePartialToString(deterministic=True),)
+        slots, attributes = slots_of(owner), dict_of(owner)
+        attributes = attributes.copy() if type(attributes) is dict else dict(pairs_of(attributes))
+        content = () if is_mere_model else _content_of(owner)
+        return (kind, *slots, *attributes), (*attributes.values(), *slots.values(), *content)
     except Exception:  # noqa: BLE001 - a built-in class hides it, or another thread is changing it
         return None
 
@@ -172,7 +182,7 @@ def _differs(owner: object, before: _State | None) -> bool:
     now = _state_of(owner)
     if before is None or now is None:
         return True
-    old, new = ([*state.shape, *state.attributes, *state.members] for state in (before, now))
+    old, new = ((*shape, *members) for shape, members in (before, now))
     return len(old) != len(new) or not all(map(_is_same, old, new))
 
 

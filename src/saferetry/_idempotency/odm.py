@@ -10,11 +10,10 @@ from __future__ import annotations
 import dataclasses
 import operator
 import sys
-from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from decimal import Decimal
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial
 from types import FunctionType, ModuleType
 from typing import Any
 from uuid import UUID
@@ -24,8 +23,9 @@ from bson import ObjectId
 from saferetry._base.clock import DATE_TYPES
 from saferetry._driver.binding import current_transaction
 from saferetry._idempotency import odm_saves
-from saferetry._values.objects import CONTAINERS, dict_of, is_cached_property, items_of, slots_of
-from saferetry._values.serialization import SCALAR_TYPES
+from saferetry._idempotency.object_states import ObjectState, StateTable, keep, table_for
+from saferetry._values.objects import CONTAINERS, dict_of, items_of, slots_of
+from saferetry._values.serialization import LEAF_TYPES, SCALAR_TYPES
 
 # Classes by module and name, because these libraries are not dependencies.
 _DOCUMENT_CLASSES = (
@@ -65,7 +65,9 @@ class DocumentSnapshot:
     def __init__(self) -> None:
         self.documents: dict[int, object] = {}
         self.is_stale = False
-        self._states: dict[int, _ObjectState] = {}
+        self._parts: dict[int, object] = {}  # all that has been saved, by `id`
+        self._tables: dict[type, StateTable] = {}  # the states of those, by their class
+        self._document_kinds: set[type] = set()  # those of these classes that are an ODM's
         self._copies: dict[int, Callable[[], object]] = {}  # by the `id` of what they replace
         self._shared: set[int] = set()
         self._owner: object = None
@@ -74,7 +76,7 @@ class DocumentSnapshot:
     def search(self, value: object) -> None:
         """Save the documents that a value is or holds."""
         if self._classes:
-            self._search(value, self._classes, _SEARCH_DEPTH)
+            self._search(value, _SEARCH_DEPTH)
 
     def add(self, model: object, copy: _Copy | None = None) -> None:
         """Save a Pydantic model or a dataclass instance, and treat it like a document.
@@ -83,7 +85,7 @@ class DocumentSnapshot:
             model: what to save.
             copy: copies the members that cannot be reset in place, such as Protobuf messages.
         """
-        self._save(model, self._classes, copy)
+        self._save(model, copy)
 
     def acquire(self) -> None:
         """Begin an attempt, and note which documents other transactions are using."""
@@ -93,7 +95,7 @@ class DocumentSnapshot:
         _in_flight.add(self)
         for other in _in_flight.copy():
             if other._owner is not self._owner:
-                shared = self._states.keys() & other._states.keys()
+                shared = self._parts.keys() & other._parts.keys()
                 self._shared.update(shared)
                 other._shared.update(shared)
 
@@ -103,56 +105,77 @@ class DocumentSnapshot:
 
     def has_changed(self) -> bool:
         """Return whether any document holds other values now."""
-        return any(state.has_changed() for state in self._states.values())
+        return any(table.has_changed() for table in self._tables.values())
 
     def restore(self) -> None:
         """Reset the documents in place."""
-        for address, state in self._states.items():
+        for address, state in self._states().items():
             if address not in self._shared:
-                state.restore(self._renew if self._copies else _keep)
+                state.restore(self._renew if self._copies else keep)
             elif state.has_changed():
                 self.is_stale = True
             else:
                 state.forget_cached_values()
-        odm_saves.on_restored(self._states)
+        odm_saves.on_restored(self._parts)
 
-    def _search(self, value: Any, classes: tuple[type, ...], depth: int) -> bool:
+    def _states(self) -> dict[int, ObjectState]:
+        """Return the state of each part by its `id`, in the order in which they were saved."""
+        tables = self._tables.values()
+        states = {id(part): state for table in tables for part, state in table.states()}
+        return {address: states[address] for address in self._parts}
+
+    def _search(self, value: Any, depth: int) -> bool:
         kind = type(value)  # unlike `isinstance`, this does not evaluate a lazy proxy
-        if kind in SCALAR_TYPES or issubclass(kind, type | ModuleType | FunctionType):
+        if kind in SCALAR_TYPES or issubclass(kind, (type, ModuleType, FunctionType)):
             return False
-        if issubclass(kind, classes):
-            self._save(value, classes)
+        if issubclass(kind, self._classes):
+            self._save(value)
             return True
         if not depth or str(kind.__module__).startswith(("pymongo.", "saferetry.")):
             return False
         if issubclass(kind, CONTAINERS):
             sample = items_of(value, _SEARCH_WIDTH)
-            if not any(self._search(item, classes, depth - 1) for item in sample):
+            if not any(self._search(item, depth - 1) for item in sample):
                 return False
             members = items_of(value)
         else:
             members = [*dict_of(value).values(), *slots_of(value).values()]
-        found = [self._search(member, classes, depth - 1) for member in members]
+        found = [self._search(member, depth - 1) for member in members]
         return any(found)
 
-    def _save(self, document: object, classes: tuple[type, ...], copy: _Copy | None = None) -> None:
+    def _save(self, document: object, copy: _Copy | None = None) -> None:
         """Save a document with its containers, and its embedded and referenced documents."""
         self.documents[id(document)] = document
-        part_classes = (*CONTAINERS, *classes, *_imported(_PART_CLASSES))
-        pending = [(document, copy)]
+        self._save_parts([document], copy)
+
+    def _save_parts(self, pending: list[object], copy: _Copy | None) -> None:
+        parts = self._parts
         while pending:
-            part, copy = pending.pop()
+            part = pending.pop()
             kind = type(part)
-            if kind in SCALAR_TYPES or id(part) in self._states:
+            if id(part) in parts:
                 continue
-            if issubclass(kind, part_classes) or dataclasses.is_dataclass(kind):
-                state = _ObjectState(part)
-                self._states[id(part)] = state
+            table = self._tables.get(kind) or self._new_table(kind)
+            if table is None:
+                if copy is not None and not issubclass(kind, _IMMUTABLE):
+                    self._copies[id(part)] = partial(copy, copy(part))
+            elif copy is not None and kind in self._document_kinds:
                 # An ODM's document also holds that library's own objects, which must stay.
-                copy = None if issubclass(kind, classes) else copy
-                pending.extend((member, copy) for member in state.members())
-            elif copy is not None and not issubclass(kind, _IMMUTABLE):
-                self._copies[id(part)] = partial(copy, copy(part))
+                self._save_parts([part], None)
+            else:
+                parts[id(part)] = part
+                for member in table.add(part):
+                    if type(member) not in LEAF_TYPES:
+                        pending.append(member)  # noqa: PERF401 - faster for so few
+
+    def _new_table(self, kind: Any) -> StateTable | None:
+        """Return the table for a class whose instances are reset in place, or else None."""
+        if issubclass(kind, self._classes):
+            self._document_kinds.add(kind)
+        elif not _is_part(kind):
+            return None
+        self._tables[kind] = table_for(kind)
+        return self._tables[kind]
 
     def _renew(self, member: Any) -> object:
         """Return a member as it was, even if that takes a copy."""
@@ -164,8 +187,11 @@ class DocumentSnapshot:
         return member if copy is None else copy()
 
 
-def _keep(member: object) -> object:
-    return member
+@lru_cache(maxsize=1024)
+def _is_part(kind: type) -> bool:
+    """Return whether a class is that of a container or a model, which a document may hold."""
+    is_known = issubclass(kind, (*CONTAINERS, *_imported(_PART_CLASSES)))
+    return is_known or dataclasses.is_dataclass(kind)
 
 
 def capture(document: object) -> Callable[[], None]:
@@ -174,7 +200,7 @@ def capture(document: object) -> Callable[[], None]:
     snapshot.add(document)
 
     def reset() -> None:
-        for state in snapshot._states.values():
+        for state in snapshot._states().values():
             state.restore()
 
     return reset
@@ -183,75 +209,9 @@ def capture(document: object) -> Callable[[], None]:
 def restorable_in(transaction: object) -> set[int]:
     """Return the `id` of each object that the running calls of a transaction can reset."""
     snapshots = [each for each in _in_flight.copy() if each._owner is transaction]
-    return {address for snapshot in snapshots for address in snapshot._states}
-
-
-class _ObjectState:
-    """The items and attributes of one object. All access bypasses the ODM's change tracking."""
-
-    def __init__(self, owner: Any) -> None:
-        self._owner = owner
-        self._attributes = dict(dict_of(owner))
-        self._slots = slots_of(owner)
-        self._items: Any = ()
-        if isinstance(owner, dict):
-            self._items = dict(dict.items(owner))
-        elif isinstance(owner, CONTAINERS):
-            self._items = items_of(owner)
-
-    def members(self) -> list[object]:
-        """Return the values that the object held."""
-        return [*self._attributes.values(), *self._slots.values(), *items_of(self._items)]
-
-    def has_changed(self) -> bool:
-        """Return whether the object holds other values now. Filling a cache is no change."""
-        try:
-            return self._content() != _ObjectState(self._owner)._content()
-        except Exception:  # noqa: BLE001 - an array has no truth value
-            return True
-
-    def forget_cached_values(self) -> None:
-        """Empty the cached properties that may have been computed from uncommitted data."""
-        attributes = dict_of(self._owner)
-        for name in attributes.copy().keys() - self._attributes.keys():
-            if is_cached_property(self._owner, name):
-                attributes.pop(name, None)
-
-    def _content(self) -> tuple[object, ...]:
-        attributes = {
-            name: value
-            for name, value in self._attributes.items()
-            if not is_cached_property(self._owner, name)
-        }
-        return attributes, self._slots, self._items
-
-    def restore(self, renew: Callable[[object], object] = _keep) -> None:
-        """Reset the object, to what `renew` returns for each of its members."""
-        owner = self._owner
-        _reset_dict(dict_of(owner), {name: renew(each) for name, each in self._attributes.items()})
-        for slot in slots_of(owner).keys() - self._slots.keys():
-            slot.__delete__(owner)
-        for slot, value in self._slots.items():
-            slot.__set__(owner, renew(value))
-        if isinstance(owner, dict):
-            _reset_dict(owner, {key: renew(item) for key, item in self._items.items()})
-        elif isinstance(owner, list):
-            list.__setitem__(owner, slice(None), map(renew, self._items))
-        elif isinstance(owner, set):
-            owner.intersection_update(self._items)
-            owner.update(self._items)
-        elif isinstance(owner, deque):
-            owner.clear()
-            owner.extend(map(renew, self._items))
+    return set().union(*(snapshot._parts for snapshot in snapshots))
 
 
 def _imported(names: Iterable[tuple[str, str]]) -> tuple[type, ...]:
     classes = (getattr(sys.modules.get(module), name, None) for module, name in names)
     return tuple(each for each in classes if isinstance(each, type))
-
-
-def _reset_dict(target: dict[Any, Any], items: dict[Any, Any]) -> None:
-    base: Any = OrderedDict if isinstance(target, OrderedDict) else dict
-    if list(base.keys(target)) != list(items):  # avoided if possible: others may be reading
-        base.clear(target)
-    base.update(target, items)

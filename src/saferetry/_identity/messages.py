@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any
@@ -78,7 +79,8 @@ def _names_sending(header: object) -> bool:
 
 def attribute_of(value: object, name: str, default: object = None) -> Any:
     """Return an attribute that any argument may have, without changing a dict with attributes."""
-    if _lacks_keys(value, name):
+    kind: type = type(value)
+    if is_attribute_dict(kind) and _lacks_keys(value, name):
         return default
     try:
         return getattr(value, name, default)
@@ -122,7 +124,7 @@ def is_consumer(value: object) -> bool:
 
 def message_of(value: Any) -> MessageIdentity | None:
     """Return the Kafka message that a value represents, or None."""
-    kind = type(value)
+    kind: type = type(value)
     if kind in _PLAIN_TYPES:
         return None
     # The commonest class needs no inspection, which would take most of the time.
@@ -130,11 +132,12 @@ def message_of(value: Any) -> MessageIdentity | None:
         topic, partition, offset = value.topic(), value.partition(), value.offset()
         key, payload, timestamp = value.key(), value.value(), value.timestamp()
     else:
-        if namespace_of(value) is not None:
-            return None  # a database or collection object has every attribute
-        value = unwrap(value)
-        if _lacks_keys(value, *MESSAGE_FIELDS):
-            return None
+        if not _is_library_class(kind):
+            if namespace_of(value) is not None:
+                return None  # a database or collection object has every attribute
+            value = unwrap(value)
+            if _lacks_keys(value, *MESSAGE_FIELDS):
+                return None
         try:
             members = _members_of(value)
         except (AttributeError, KeyError):
@@ -146,6 +149,11 @@ def message_of(value: Any) -> MessageIdentity | None:
         timestamp = timestamp[-1]
     position = f"{topic}/{partition}/{offset}"
     return MessageIdentity(position, str(topic), key, payload, timestamp, _headers_of(value))
+
+
+@lru_cache(maxsize=1024)
+def _is_library_class(kind: type) -> bool:
+    return (kind.__module__, kind.__name__) in _LIBRARY_CLASSES
 
 
 def _headers_of(message: object) -> tuple[object, ...]:
@@ -168,29 +176,45 @@ class MessageSnapshot:
         headers: a copy of the headers of each.
     """
 
-    def __init__(self, messages: Iterable[Any], headers: Iterable[Sequence[object]]) -> None:
+    def __init__(
+        self, messages: Iterable[Any] = (), headers: Iterable[Sequence[object]] = ()
+    ) -> None:
         self._messages = list(messages)
         self._headers = list(headers)
-        self._values = self._read("value")
-        self._keys = self._read("key")
-        self._topics = self._read("topic")
+        self._values = _read(self._messages, "value")
+        self._keys = _read(self._messages, "key")
+        self._topics = _read(self._messages, "topic")
 
-    @classmethod
-    def of_undecoded(cls, items: Collection[object]) -> MessageSnapshot | None:
-        """Return the snapshot of a library's own messages with immutable keys and values.
+    def add(self, message: Any, identity: MessageIdentity) -> None:
+        """Save the client library's own object, of which `message_of` has just given the parts."""
+        topic = message.topic
+        self._messages.append(message)
+        self._headers.append(identity.headers)
+        self._values.append(identity.value)
+        self._keys.append(identity.key)
+        self._topics.append(topic() if callable(topic) else topic)
 
-        Such messages hold nothing else that a rerun needs. For any other items, return None.
+    def add_undecoded(self, items: Sequence[object]) -> bool:
+        """Save a library's own messages if all have immutable keys and values, and return True.
+
+        Such messages hold nothing else that a rerun needs.
         """
-        names = {(kind.__module__, kind.__name__) for kind in set(map(type, items))}
-        if not (names and names <= _LIBRARY_CLASSES):
-            return None
-        snapshot = cls(items, map(_headers_of, items))
-        is_undecoded = SCALAR_TYPES.issuperset(map(type, snapshot._values + snapshot._keys))
-        return snapshot if is_undecoded else None
+        if not (items and all(map(_is_library_class, map(type, items)))):
+            return False
+        values, keys = _read(items, "value"), _read(items, "key")
+        if not SCALAR_TYPES.issuperset(map(type, values + keys)):
+            return False
+        self._messages += items
+        self._headers += map(_headers_of, items)
+        self._values += values
+        self._keys += keys
+        self._topics += _read(items, "topic")
+        return True
 
     def has_changed(self) -> bool:
         """Return whether any message has another value or key now."""
-        return self._read("value") != self._values or self._read("key") != self._keys
+        messages = self._messages
+        return _read(messages, "value") != self._values or _read(messages, "key") != self._keys
 
     def restore(self) -> None:
         """Give the messages their original parts."""
@@ -205,6 +229,7 @@ class MessageSnapshot:
                 message.set_topic(topic)
                 message.set_headers(list(headers) or None)  # `headers()` returns this very list
 
-    def _read(self, field: str) -> list[object]:
-        members = map(attrgetter(field), self._messages)
-        return [member() if callable(member) else member for member in members]
+
+def _read(messages: Iterable[object], field: str) -> list[object]:
+    members = map(attrgetter(field), messages)
+    return [member() if callable(member) else member for member in members]

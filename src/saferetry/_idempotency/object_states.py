@@ -1,0 +1,248 @@
+"""The saved states of objects that a rollback resets in place.
+
+A poll of 500 orders has about 15,000 such objects. All are saved before the handler runs, and
+compared while its transaction holds its locks, but they are seldom reset. So the objects of one
+class share a table, whose columns are compared as whole lists. An `ObjectState`, which knows the
+rules, is made only for a table that differs, or for a rollback.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator
+from itertools import repeat
+from types import MemberDescriptorType
+from typing import Any
+
+from saferetry._values.models import is_mere_model_class
+from saferetry._values.objects import (
+    CONTAINERS,
+    declared_slots,
+    dict_of,
+    has_ordinary_dict,
+    is_cached_property,
+    items_of,
+    slots_of,
+)
+
+_read_attribute = object.__getattribute__
+
+
+def keep(member: object) -> object:
+    """Return a member as it is."""
+    return member
+
+
+class ObjectState:
+    """The items and attributes of one object. All access bypasses the ODM's change tracking.
+
+    Args:
+        owner: the object.
+        attributes: a copy of its `__dict__`.
+        slots: the values of its assigned slots.
+        items: a copy of a dict, or the items of another container as a list.
+    """
+
+    def __init__(
+        self,
+        owner: Any,
+        attributes: dict[str, object],
+        slots: dict[MemberDescriptorType, object],
+        items: Any = (),
+    ) -> None:
+        self._owner = owner
+        self._attributes = attributes
+        self._slots = slots
+        self._items = items
+
+    @classmethod
+    def of(cls, owner: Any) -> ObjectState:
+        """Return the present state of any object."""
+        items: Any = ()
+        if isinstance(owner, dict):
+            items = dict(dict.items(owner))
+        elif isinstance(owner, CONTAINERS):
+            items = items_of(owner)
+        return cls(owner, dict(dict_of(owner)), slots_of(owner), items)
+
+    def members(self) -> list[object]:
+        """Return the values that the object held."""
+        return [*self._attributes.values(), *self._slots.values(), *items_of(self._items)]
+
+    def has_changed(self) -> bool:
+        """Return whether the object holds other values now. Filling a cache is no change."""
+        try:
+            return self._content() != ObjectState.of(self._owner)._content()
+        except Exception:  # noqa: BLE001 - an array has no truth value
+            return True
+
+    def forget_cached_values(self) -> None:
+        """Empty the cached properties that may have been computed from uncommitted data."""
+        attributes = dict_of(self._owner)
+        for name in attributes.copy().keys() - self._attributes.keys():
+            if is_cached_property(self._owner, name):
+                attributes.pop(name, None)
+
+    def _content(self) -> tuple[object, ...]:
+        attributes = {
+            name: value
+            for name, value in self._attributes.items()
+            if not is_cached_property(self._owner, name)
+        }
+        return attributes, self._slots, self._items
+
+    def restore(self, renew: Callable[[object], object] = keep) -> None:
+        """Reset the object, to what `renew` returns for each of its members."""
+        owner = self._owner
+        _reset_dict(dict_of(owner), {name: renew(each) for name, each in self._attributes.items()})
+        for slot in slots_of(owner).keys() - self._slots.keys():
+            slot.__delete__(owner)
+        for slot, value in self._slots.items():
+            slot.__set__(owner, renew(value))
+        if isinstance(owner, dict):
+            _reset_dict(owner, {key: renew(item) for key, item in self._items.items()})
+        elif isinstance(owner, list):
+            list.__setitem__(owner, slice(None), map(renew, self._items))
+        elif isinstance(owner, set):
+            owner.intersection_update(self._items)
+            owner.update(self._items)
+        elif isinstance(owner, deque):
+            owner.clear()
+            owner.extend(map(renew, self._items))
+
+
+class StateTable:
+    """The states of objects of any class, each by itself."""
+
+    def __init__(self) -> None:
+        self._irregular: list[tuple[object, ObjectState]] = []
+
+    def add(self, owner: Any) -> Iterable[object]:
+        """Save an object, and return the values that it holds."""
+        state = ObjectState.of(owner)
+        self._irregular.append((owner, state))
+        return state.members()
+
+    def states(self) -> Iterator[tuple[object, ObjectState]]:
+        """Yield each object with its saved state."""
+        yield from self._irregular
+        yield from self._states_in_columns()
+
+    def has_changed(self) -> bool:
+        """Return whether any of the objects holds other values now."""
+        try:
+            are_columns_equal = self._are_columns_equal()
+        except Exception:  # noqa: BLE001 - a slot was deleted, or an array has no truth value
+            are_columns_equal = False
+        suspects = self._irregular if are_columns_equal else self.states()
+        return any(state.has_changed() for _, state in suspects)
+
+    def _states_in_columns(self) -> Iterable[tuple[object, ObjectState]]:
+        return ()
+
+    def _are_columns_equal(self) -> bool:
+        return True
+
+
+class _DictTable(StateTable):
+    """The states of objects whose class is exactly `dict`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._owners: list[dict[Any, Any]] = []
+        self._copies: list[dict[Any, Any]] = []
+
+    def add(self, owner: Any) -> Iterable[object]:
+        self._owners.append(owner)
+        self._copies.append(owner.copy())
+        return self._copies[-1].values()
+
+    def _states_in_columns(self) -> Iterator[tuple[object, ObjectState]]:
+        for owner, items in zip(self._owners, self._copies, strict=True):
+            yield owner, ObjectState(owner, {}, {}, items)
+
+    def _are_columns_equal(self) -> bool:
+        return self._owners == self._copies
+
+
+class _ItemTable(StateTable):
+    """The states of objects whose class is exactly `list`, `set` or `tuple`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._owners: list[Iterable[object]] = []
+        self._items: list[tuple[object, ...]] = []
+
+    def add(self, owner: Any) -> Iterable[object]:
+        try:
+            items = tuple(owner)
+        except RuntimeError:  # another thread has resized it
+            return super().add(owner)
+        self._owners.append(owner)
+        self._items.append(items)
+        return items
+
+    def _states_in_columns(self) -> Iterator[tuple[object, ObjectState]]:
+        for owner, items in zip(self._owners, self._items, strict=True):
+            yield owner, ObjectState(owner, {}, {}, list(items))
+
+    def _are_columns_equal(self) -> bool:
+        return all(map(operator.eq, map(tuple, self._owners), self._items))
+
+
+class _InstanceTable(StateTable):
+    """The states of one class's instances, which have only a `__dict__`, slots or both."""
+
+    def __init__(self, kind: type) -> None:
+        super().__init__()
+        self._has_dict = has_ordinary_dict(kind)
+        self._slots = declared_slots(kind)
+        self._owners: list[object] = []
+        self._attributes: list[dict[str, object]] = []
+        self._slot_values: list[object] = []  # those of one object after another
+
+    def add(self, owner: Any) -> Iterable[object]:
+        try:
+            values = [slot.__get__(owner) for slot in self._slots] if self._slots else []
+        except AttributeError:  # one is not assigned
+            return super().add(owner)
+        attributes = dict(_read_attribute(owner, "__dict__")) if self._has_dict else {}
+        self._owners.append(owner)
+        self._attributes.append(attributes)
+        self._slot_values += values
+        return [*attributes.values(), *values]
+
+    def _states_in_columns(self) -> Iterator[tuple[object, ObjectState]]:
+        values = iter(self._slot_values)
+        for owner, attributes in zip(self._owners, self._attributes, strict=True):
+            slots = {slot: next(values) for slot in self._slots}
+            yield owner, ObjectState(owner, attributes, slots)
+
+    def _are_columns_equal(self) -> bool:
+        dicts = map(_read_attribute, self._owners, repeat("__dict__"))
+        if self._has_dict and list(dicts) != self._attributes:
+            return False
+        return all(
+            list(map(slot.__get__, self._owners)) == self._slot_values[index :: len(self._slots)]
+            for index, slot in enumerate(self._slots)
+        )
+
+
+def table_for(kind: type) -> StateTable:
+    """Return an empty table for the objects of exactly this class."""
+    if kind is dict:
+        return _DictTable()
+    if kind in (list, set, tuple):
+        return _ItemTable()
+    has_only_slots = not any("__dict__" in vars(base) for base in kind.__mro__)
+    if is_mere_model_class(kind) and (has_ordinary_dict(kind) or has_only_slots):
+        return _InstanceTable(kind)
+    return StateTable()
+
+
+def _reset_dict(target: dict[Any, Any], items: dict[Any, Any]) -> None:
+    base: Any = OrderedDict if isinstance(target, OrderedDict) else dict
+    if list(base.keys(target)) != list(items):  # avoided if possible: others may be reading
+        base.clear(target)
+    base.update(target, items)
