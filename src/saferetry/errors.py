@@ -145,7 +145,10 @@ class StoredValueError(SafeRetryError):
 
 
 class TransactionUsageError(SafeRetryError):
-    """An operation cannot join the handler's transaction. Nothing was sent or committed."""
+    """An operation cannot join the handler's transaction, or a rerun needs input that is used up.
+
+    Nothing was sent or committed.
+    """
 
 
 RefusedInRecordError = TransactionUsageError  # the former name; see `_aliases`

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -57,17 +57,23 @@ class ArgumentSnapshot:
         instance: a method's object, or None.
         models: the models in the compared arguments, which are restored in place. Any other may
             be a service that the whole application shares.
+        not_to_copy: objects, by `id`, that every attempt and every copy must get as they are.
 
     Attributes:
         odm: the ODM documents in the arguments and on a method's object.
     """
 
     def __init__(
-        self, arguments: Mapping[str, Any], instance: object, models: Iterable[object] = ()
+        self,
+        arguments: Mapping[str, Any],
+        instance: object,
+        models: Iterable[object],
+        not_to_copy: Mapping[int, object],
     ) -> None:
         self.odm = DocumentSnapshot()
-        self._originals = _WatchingCopier(self.odm.documents)
+        self._originals = _WatchingCopier(self.odm.documents, not_to_copy)
         self._copier: _Copier = self._originals
+        self._not_to_copy = not_to_copy
         for model in models:
             self.odm.add(model, self._copy)
         if instance is not None:
@@ -89,6 +95,11 @@ class ArgumentSnapshot:
     def restores_in_place(self) -> bool:
         """Whether `restore` affects any object of the caller's."""
         return bool(self._containers or self.odm.documents)
+
+    @property
+    def uncopied(self) -> Collection[object]:
+        """The objects that every attempt gets as they are."""
+        return self._originals.uncopied.values()
 
     def has_changed(self) -> bool:
         """Return whether the caller's objects may differ, other than by an `_id` from an insert."""
@@ -212,7 +223,7 @@ class ArgumentSnapshot:
 
     def copy(self, value: T) -> T:
         """Return a copy of a value that still holds the caller's own ODM documents."""
-        return copy_if_possible(value, keep=self.odm.documents)
+        return copy_if_possible(value, keep={**self._not_to_copy, **self.odm.documents})
 
 
 def _invents_attributes(value: object) -> bool:
@@ -293,10 +304,11 @@ class _Copier:
 class _WatchingCopier(_Copier):
     """A copier that can tell later which of the originals have changed."""
 
-    def __init__(self, keep: Mapping[int, object]) -> None:
+    def __init__(self, keep: Mapping[int, object], not_to_copy: Mapping[int, object]) -> None:
         super().__init__(keep)
+        self._memo.update(not_to_copy)
         self._watch = ChangeWatch(self._memo)
-        self._uncopied: dict[int, object] = {}
+        self.uncopied = dict(not_to_copy)
 
     def deep_copy(self, value: T) -> T:
         """Return a deep copy, or the value itself if it cannot be copied."""
@@ -305,7 +317,7 @@ class _WatchingCopier(_Copier):
         if saved is not value:
             self._watch.add(value, self._deep.originals[start:])
         else:
-            self._uncopied[id(value)] = value
+            self.uncopied[id(value)] = value
         return saved
 
     def for_its_copies(self, reset_in_place: Mapping[int, object]) -> _Copier:
@@ -316,4 +328,4 @@ class _WatchingCopier(_Copier):
         """
         originals = {**self._watch.reuse_unchanged(reset_in_place), **reset_in_place}
         replaced = {id(self._memo[key]): originals[key] for key in originals.keys() & self._memo}
-        return _Copier({**self._uncopied, **reset_in_place, **replaced})
+        return _Copier({**self.uncopied, **reset_in_place, **replaced})

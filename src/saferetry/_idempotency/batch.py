@@ -7,7 +7,7 @@ messages turn out to be complete, or it fails and has an `on_failure`, smaller p
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar
 from inspect import BoundArguments
@@ -148,6 +148,10 @@ class BatchInvocation(Invocation):
             return nullcontext()  # the enclosing call's applies
         return deadline_for(self._client, units=self.message_count, timeout=self.handler.timeout)
 
+    def _uncompared(self, _arguments: Mapping[str, Any]) -> list[object]:
+        """A poll is too large to search. What cannot be copied in it is searched all the same."""
+        return []
+
     def _identify_later(self) -> Callable[[], BatchIdentity]:
         handler, instance = self.handler, self._instance
         app, batch = self.identity.app, self.identity.batch
@@ -181,5 +185,6 @@ class BatchInvocation(Invocation):
             client=self._client,
         )
         part.retry_on = self.retry_on
+        part._inputs = self._inputs  # what this call has used up is gone for its parts too
         part._positions_of_all_parts = self._positions_of_all_parts
         return part

@@ -141,6 +141,10 @@ class Handler:
                 "the writes of the failed tries too. Replace its decorator with retry_on=(...)",
             )
 
+    def compares(self, parameter: str) -> bool:
+        """Return whether `same=` includes a parameter, as it does all by default."""
+        return self._fingerprint_rule.compares(parameter)
+
     def expect_messages(self) -> None:
         """Take a message, or each one of a batch, for the key; refuse a function that gets none."""
         self.message_parameters.require_one()

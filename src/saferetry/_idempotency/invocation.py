@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from inspect import BoundArguments
@@ -14,9 +14,11 @@ from saferetry._base.steps import Steps
 from saferetry._driver.types import Document
 from saferetry._idempotency.arguments import ArgumentSnapshot
 from saferetry._idempotency.handler import Handler
+from saferetry._idempotency.inputs import Inputs, requests_of
 from saferetry._idempotency.model import Failure
 from saferetry._idempotency.store import load_result
 from saferetry._identity.call import CallIdentity
+from saferetry._identity.messages import holds_messages
 from saferetry._identity.polled_batch import count_messages, positions_in
 from saferetry.errors import SafeRetryError
 
@@ -50,6 +52,7 @@ class Invocation:
         self._bound = bound
         self._instance = instance
         self._snapshot: ArgumentSnapshot | None = None
+        self._inputs: Inputs | None = None  # most calls have none
 
     @property
     def message_count(self) -> int:
@@ -66,7 +69,7 @@ class Invocation:
         return self._function(*self._bound.args, **self._bound.kwargs)
 
     def guard(self, attempts: Steps[Any]) -> Steps[Any]:
-        """Run all attempts, and then release the call's ODM documents.
+        """Run all attempts, and then release the call's input and its ODM documents.
 
         Raises:
             SafeRetryError: a document could not be rolled back.
@@ -78,6 +81,8 @@ class Invocation:
                 self._check_documents()
             raise
         finally:
+            if self._inputs is not None:
+                self._inputs.release()
             if self._snapshot is not None:
                 self._snapshot.odm.release()
         self._check_documents()
@@ -91,6 +96,8 @@ class Invocation:
 
     def restore_arguments(self) -> None:
         """Undo an attempt's changes to the arguments, also for a caller that will retry."""
+        if self._inputs is not None:
+            self._inputs.rewind()  # first, so that a file's holder does not look changed
         if self._snapshot is not None:
             self._bound.arguments.update(self._snapshot.restore())
 
@@ -111,29 +118,49 @@ class Invocation:
 
     def _arguments_for_fallback(self) -> dict[str, Any]:
         try:
-            snapshot = self._begin_attempt()
+            snapshot = self._begin_attempt(needs_iterators=False)
         except UnusableValueError:  # they cannot be copied, and so the handler has never had them
             return dict(self._bound.arguments)
         return {name: snapshot.copy(value) for name, value in self._bound.arguments.items()}
 
-    def _begin_attempt(self) -> ArgumentSnapshot:
+    def _begin_attempt(self, *, needs_iterators: bool = True) -> ArgumentSnapshot:
+        if self._snapshot is not None:
+            self.restore_arguments()
+            self._check_documents()
+        arguments: Mapping[str, Any] = self._bound.arguments
+        if self.identity.is_message:
+            arguments = self.handler.message_parameters.without_services(arguments)
+        # Before the first copy, which could read an input.
+        roots = [*self._uncompared(arguments), *requests_of(self._instance)]
+        self._watch_inputs(roots, needs_iterators=needs_iterators)
         if self._snapshot is None:
             fingerprint = self.identity.fingerprint
             models = fingerprint.details.models if fingerprint else ()
-            arguments: Mapping[str, Any] = self._bound.arguments
-            if self.identity.is_message:
-                arguments = self.handler.message_parameters.without_services(arguments)
-            self._snapshot = ArgumentSnapshot(arguments, self._instance, models)
+            not_to_copy = {} if self._inputs is None else self._inputs.not_to_copy
+            self._snapshot = ArgumentSnapshot(arguments, self._instance, models, not_to_copy)
             self.identity.after_call = partial(
                 _identify_if_changed, self._snapshot, self._identify_later()
             )
-        else:
-            self.restore_arguments()
-            self._check_documents()
+        # A deserializer may have made a message's payload a stream or an iterator.
+        self._watch_inputs(self._snapshot.uncopied, needs_iterators=needs_iterators)
         if self._snapshot.restores_in_place:
             self._snapshot.odm.acquire()
             self.identity.attempt_id = secrets.token_hex(8)
         return self._snapshot
+
+    def _uncompared(self, arguments: Mapping[str, Any]) -> list[object]:
+        """Return the arguments that may hold input. One that has a fingerprint is plain data."""
+        has_fingerprint = self.identity.fingerprint is not None
+        return [
+            value
+            for name, value in arguments.items()
+            if not ((has_fingerprint and self.handler.compares(name)) or holds_messages(value))
+        ]
+
+    def _watch_inputs(self, roots: Collection[object], *, needs_iterators: bool) -> None:
+        if roots:
+            self._inputs = self._inputs or Inputs(self.handler.origin)
+            self._inputs.watch(roots, needs_iterators=needs_iterators)
 
     def _identify_later(self) -> Callable[[], CallIdentity]:
         """Return a function that identifies a call with the caller's objects as they are then."""

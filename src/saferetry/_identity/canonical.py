@@ -59,7 +59,8 @@ def encode(name: str, value: object, *, normal: bool) -> bytes:
         raise error_type(
             f"the argument {name!r} is a {describe_type(value, exc)}, which cannot be compared "
             "with that of a repeated call. Pass plain values, dataclasses or Pydantic models, or "
-            "list the parameters that must be equal with same=(...)"
+            "list the parameters that must be equal with same=(...). If it is an upload, a stream "
+            "or an iterator, read it before the call instead: the handler may run again"
         ) from None  # the original message contains the value
 
 

@@ -26,6 +26,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from saferetry._base.kafka_headers import prepare_to_copy
+from saferetry._values.models import is_instance
 from saferetry._values.objects import (
     CONTAINERS,
     dict_of,
@@ -99,6 +100,9 @@ class DeepCopier:
             raise copy.Error("this object has failed to be copied before")
 
     def _copy_by_own_rules(self, value: object) -> object:
+        if _is_spooled_to_disk(value):
+            # An upload on disk. The remains of a failed copy would print an error when collected.
+            raise copy.Error("a file cannot be copied")
         prepare_to_copy(value)
         size = len(self._memo)
         try:
@@ -179,6 +183,11 @@ class DeepCopier:
         # Like `copy.deepcopy`, keep the original alive, so that no other object gets its `id`.
         self._memo.setdefault(id(self._memo), []).append(value)
         return clone
+
+
+def _is_spooled_to_disk(value: Any) -> bool:
+    # By module and name, because importing `tempfile` takes long.
+    return is_instance(value, "tempfile", "SpooledTemporaryFile") and value.name is not None
 
 
 def _forwards_copying(value: Any) -> bool:

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
 from pymongo.errors import AutoReconnect
@@ -20,6 +20,7 @@ from saferetry._driver.hooks import intercept_replies
 from saferetry._driver.operation import WRITE_COMMANDS
 from saferetry._driver.types import AnyClient, AnySession, Document
 from saferetry._idempotency.arguments import copy_if_possible
+from saferetry._idempotency.inputs import Inputs, requests_of
 from saferetry._idempotency.store import StoreObserver, observers
 from saferetry._identity.call import CallIdentity
 from saferetry._transaction.base import Transaction
@@ -89,17 +90,24 @@ def deliver_twice(handler: Callable[..., Any], *args: Any, **kwargs: Any) -> Any
     Example:
         assert deliver_twice(refund, "order-1", amount=5) == "paid"
     """
+    name = getattr(handler, "__name__", "the handler")
+    inputs = Inputs(name)
 
     def deliver() -> Any:
-        return handler(*copy_if_possible(args), **copy_if_possible(kwargs))
+        inputs.watch([args, kwargs, *requests_of(getattr(handler, "__self__", None))])
+        keep = inputs.not_to_copy
+        return handler(*copy_if_possible(args, keep), **copy_if_possible(kwargs, keep))
 
     # Under other decorators, only a call reveals the handler's client and whether it is async.
     observer = _Observer()
     first = None
-    with observer.installed(), suppress(_Crash):
-        first = deliver()
-    name = getattr(handler, "__name__", "the handler")
-    steps = _redeliver(observer, name, first, deliver)
+    try:
+        with observer.installed(), suppress(_Crash):
+            first = deliver()
+    except BaseException:
+        inputs.release()
+        raise
+    steps = _redeliver(observer, name, first, deliver, inputs)
     return run_for_caller(steps, is_async=inspect.isawaitable(first))
 
 
@@ -151,12 +159,14 @@ class _Observer(StoreObserver):
 
 
 def _redeliver(
-    observer: _Observer, name: str, first: object, deliver: Callable[[], Any]
+    observer: _Observer, name: str, first: object, deliver: Callable[[], Any], inputs: Inputs
 ) -> Steps[Any]:
     """Await the first delivery if it is async, make the other two, and compare their effects."""
-    with observer.installed():
+    with observer.installed(), ExitStack() as cleanup:
+        cleanup.callback(inputs.release)
         with suppress(_Crash):
             yield lambda: first
+        inputs.rewind()  # the crash is a rollback, although the next delivery is another call
         client = observer.client
         if client is None:
             raise ConfigurationError(

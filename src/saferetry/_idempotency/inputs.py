@@ -1,0 +1,538 @@
+"""Input that an attempt uses up, and that no copy can bring back: files, streams and iterators.
+
+What an attempt has read is rewound. If that is impossible, reading it again is an error.
+
+A stream raises that error only when the rerun reads it, because its owner may have kept the data,
+as a request keeps its JSON. The steps of an iterator cannot be intercepted, so a used one refuses
+the whole rerun.
+
+Containers and records, such as dataclasses, hold a call's data. Any other object may be a service,
+whose iterators, pipes and sockets serve all its calls, so it is searched only for files and
+streams. If it holds a lock, other threads use it too, and it is not searched at all.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import gc
+import io
+import itertools
+import operator
+import sys
+import threading
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, suppress
+from enum import Enum, auto
+from functools import lru_cache, partial
+from logging import Logger
+from types import (
+    AsyncGeneratorType,
+    BuiltinMethodType,
+    CellType,
+    FunctionType,
+    GeneratorType,
+    ModuleType,
+    SimpleNamespace,
+)
+from typing import Any, NamedTuple, NoReturn
+
+from saferetry._driver.binding import AmbientTransaction, current_transaction
+from saferetry._identity.messages import is_consumer
+from saferetry._transaction.base import Transaction
+from saferetry._values.models import is_instance
+from saferetry._values.objects import CONTAINERS, dict_of, items_of, native_base_of, slots_of
+from saferetry._values.serialization import SCALAR_TYPES
+from saferetry.errors import TransactionUsageError
+
+# The search is bounded, because an argument may lead to the whole application.
+_MAX_DATA = 20_000  # containers and records
+_MAX_PARTS = 300  # objects behind each other object, nearest first
+_SAMPLE = 20  # items of a container among those; the rest count only if these lead to a file
+
+_LOCKS = frozenset({type(threading.Lock()), type(threading.RLock())})
+_NO_INPUT = (type, ModuleType, FunctionType, Logger, itertools.count, itertools.cycle)
+# What links an iterator to its source, as in `iter(lambda: file.read(4096), b"")`.
+_LINKS = (tuple, FunctionType, CellType, BuiltinMethodType, partial)
+_CALLING_ITERATOR = type(iter(int, 0))  # its copy would call the same function
+_READS = (
+    *("read", "read1", "readall", "readinto", "readinto1", "readline", "readlines", "peek"),
+    *("__iter__", "__next__", "stream", "read_chunked"),  # the last two are urllib3's
+)
+# On a closed file these raise `ValueError`, which a handler would take for bad data.
+_USES = (*_READS, "__enter__", "readable", "seekable", "seek", "tell")
+
+_in_flight: set[Inputs] = set()
+
+
+class _Role(Enum):
+    """What the instances of a class are to the search."""
+
+    NONE = auto()
+    FILE = auto()
+    ITERATOR = auto()
+    CONTAINER = auto()
+    RECORD = auto()
+    OTHER = auto()
+
+
+class _Found(NamedTuple):
+    """An object within a handler's reach, and how it was reached."""
+
+    value: Any
+    is_data: bool = True  # through containers and records alone
+    is_http: bool = False  # through a request or an upload
+
+
+class _Start(NamedTuple):
+    """A file or an iterator at the beginning of an attempt."""
+
+    found: _Found
+    position: int | None
+    progress: list[object]
+
+
+class Inputs:
+    """The files and iterators of one call, through all its attempts.
+
+    Args:
+        origin: the handler, for messages.
+
+    Attributes:
+        not_to_copy: the objects, by `id`, whose copy would read or share their input.
+    """
+
+    def __init__(self, origin: str) -> None:
+        self.not_to_copy: dict[int, object] = {}
+        self._origin = origin
+        self._transaction: AmbientTransaction | None = None
+        # The other dicts and sets are by `id` too. These describe the running attempt.
+        self._roots: dict[int, object] = {}
+        self._starts: dict[int, _Start] = {}
+        self._known: dict[int, object] = {}
+        self._streamed: dict[int, object] = {}
+        self._blocks = ExitStack()
+        # These last for the whole call.
+        self._spent: dict[int, object] = {}
+        self._known_earlier: dict[int, object] = {}
+        self._shared: set[int] = set()
+        self._adapted: dict[int, object] = {}
+        self._adapters = ExitStack()
+
+    def watch(self, roots: Iterable[object], *, needs_iterators: bool = True) -> None:
+        """Note the state of the input in these objects, which an attempt is about to get.
+
+        Args:
+            roots: the objects.
+            needs_iterators: whether the attempt may be expected to use them.
+
+        Raises:
+            TransactionUsageError: an earlier attempt has used one of their iterators.
+        """
+        self._transaction = current_transaction.get()
+        new = {id(root): root for root in roots if id(root) not in self._roots}
+        self._roots |= new
+        for found in _search(new.values()):
+            value = found.value
+            if id(value) in self._known:
+                continue
+            self._known[id(value)] = value
+            if type(value) is _CALLING_ITERATOR:
+                self.not_to_copy[id(value)] = value
+            if _role_of(value) is _Role.OTHER:
+                self._adapt(value)
+            elif not self._is_spent(value):
+                if _is_input(found):
+                    self._starts[id(value)] = _Start(found, _position_of(value), _progress(value))
+            elif _can_intercept(found):
+                self._block(value)
+            elif needs_iterators:
+                self._refuse(value)
+        if self._starts:
+            self._note_shared_files()
+
+    def rewind(self) -> None:
+        """Undo the reading of an attempt that was rolled back, or note that it cannot be undone."""
+        self._blocks.close()
+        used = [
+            (start.found.value, start.position)
+            for address, start in self._starts.items()
+            if address not in self._shared and _has_advanced(start)
+        ]
+        # A request opens its stream and its uploads when the handler first asks for them.
+        used += [
+            (found.value, 0)
+            for found in _search(self._roots.values())
+            if found.is_http and id(found.value) not in self._known and _has_been_read(found.value)
+        ]
+        self._spent |= {id(value): value for value, start in used if not _seek(value, start)}
+        self._spent |= self._streamed
+        self._known_earlier |= self._known
+        self._forget_attempt()
+
+    def release(self) -> None:
+        """End the call, and leave its input as usable as it would be without saferetry."""
+        self._blocks.close()
+        self._adapters.close()
+        self._adapted = {}
+        self._forget_attempt()
+
+    def _forget_attempt(self) -> None:
+        _in_flight.discard(self)
+        self._roots, self._starts, self._known, self._streamed = {}, {}, {}, {}
+
+    def _is_spent(self, source: object) -> bool:
+        if id(source) in self._spent:
+            return True
+        # The rerun's copy of a spent stream may read from the same socket.
+        is_new = id(source) not in self._known_earlier
+        may_be_copy = is_new and type(source) in map(type, self._spent.values())
+        return may_be_copy and _is_file(source) and not _is_seekable(source)
+
+    def _note_shared_files(self) -> None:
+        """Leave a file alone if it was in use already, and a concurrent call has it too.
+
+        That is a service's file, or the one that a loop is reading to feed those calls.
+        """
+        _in_flight.add(self)
+        for other in _in_flight.copy():
+            transactions = {self._transaction, other._transaction}
+            if len(transactions) == 1 or None in transactions:
+                continue
+            for address, start in other._starts.copy().items():
+                own = self._starts.get(address)
+                if own and own.position != 0 and _is_file(start.found.value):
+                    self._shared.add(address)
+                    other._shared.add(address)
+
+    def _refuse(self, source: object) -> NoReturn:
+        error = TransactionUsageError(
+            f"{self._origin} must run again, but an earlier attempt has read from its "
+            f"{type(source).__name__}, which cannot be rewound. Nothing was committed. Read that "
+            "input before the call, and pass bytes or a list"
+        )
+        transaction = self._transaction or current_transaction.get()
+        if isinstance(transaction, Transaction):
+            transaction.lifecycle.doom(error, retry=False)  # even if the handler catches it
+        raise error
+
+    def _block(self, stream: Any) -> None:
+        """Refuse the attempt's reading of a spent stream, unless it first seeks by itself."""
+        undo = self._blocks.enter_context(ExitStack())
+        is_closed = _is_closed(stream)
+        # A loop over a built-in text file calls none of its methods, but those of its buffer.
+        target = stream.buffer if isinstance(stream, io.TextIOWrapper) and not is_closed else stream
+
+        def refuse(*_args: object, **_kwargs: object) -> NoReturn:
+            self._refuse(stream)
+
+        def seek(*args: Any, **kwargs: Any) -> object:
+            position = real_seek(*args, **kwargs)
+            undo.close()
+            return position
+
+        real_seek: Any = getattr(target, "seek", None)
+        methods: dict[str, Callable[..., object]] = {"seek": seek}
+        methods |= dict.fromkeys(_USES if is_closed else _READS, refuse)
+        kind = type(target)
+        methods = {name: each for name, each in methods.items() if hasattr(kind, name)}
+        try:  # Python looks for special methods in the class alone
+            members = {name: staticmethod(each) for name, each in methods.items()}
+            target.__class__ = type(kind.__name__, (kind,), {"__slots__": (), **members})
+            undo.callback(setattr, target, "__class__", kind)
+        except Exception:  # noqa: BLE001 - it is a built-in class, or allows no subclass
+            _override(target, methods, undo)
+
+    def _adapt(self, value: Any) -> None:
+        """Cover the HTTP messages whose body is read through a method, and not from a stream."""
+        if id(value) in self._adapted:
+            return
+        self._adapted[id(value)] = value
+        if _is_streamed_response(value):
+            self.not_to_copy[id(value)] = value
+            _download_when_iterated(value, self._adapters)
+        else:
+            self._watch_stream_method(value)
+
+    def _watch_stream_method(self, request: Any) -> None:
+        """Starlette's request shows no sign of a body that was read in part."""
+        real_stream = request.stream
+
+        def stream() -> object:
+            if self._adapted and "_body" not in dict_of(request):
+                if id(request) in self._spent:
+                    self._refuse(request)
+                self._streamed[id(request)] = request
+            return real_stream()
+
+        _override(request, {"stream": stream}, self._adapters)
+
+
+def requests_of(instance: object) -> list[object]:
+    """Return the HTTP requests that a handler can read without getting them as arguments.
+
+    These are the one of a class-based view, and Flask's. The rest of `self` and of a closure is
+    left alone, because the loop around the call may be reading it.
+    """
+    found = [] if instance is None else [dict_of(instance).get("request")]
+    with suppress(AttributeError):  # Flask is still being imported, or the module is another
+        if (flask := sys.modules.get("flask")) is not None and flask.has_request_context():
+            found.append(flask.request._get_current_object())
+    return [each for each in found if each is not None]
+
+
+# Finding the input
+
+
+def _search(roots: Iterable[object]) -> Iterator[_Found]:
+    """Yield the files, the iterators among the data, and the HTTP messages that need adapting."""
+    seen: dict[int, object] = {}
+    pending = deque(_without_scalars(roots))
+    for _ in range(_MAX_DATA):
+        if not pending:
+            return
+        value = pending.popleft()
+        role = _role_of(value)
+        if role is _Role.NONE or id(value) in seen:
+            continue
+        if role in (_Role.FILE, _Role.ITERATOR):
+            seen[id(value)] = value
+            yield _Found(value)
+        elif role is _Role.OTHER or _holds_lock(attributes := _attributes_of(value)):
+            yield from _search_object(value, seen)
+        else:
+            seen[id(value)] = value
+            items = items_of(value, _MAX_DATA) if role is _Role.CONTAINER else ()
+            pending.extend(_without_scalars([*attributes, *items]))
+
+
+def _search_object(root: object, seen: dict[int, object]) -> Iterator[_Found]:
+    """Search an object that may be a service, a request, a form or an upload."""
+    # With each object go the items that were left out of the sample that it belongs to.
+    pending: deque[tuple[object, bool, list[object]]] = deque([(root, False, [])])
+    allowance = _MAX_PARTS
+    while pending and allowance:
+        value, is_http, left_out = pending.popleft()
+        role = _role_of(value)
+        if role in (_Role.NONE, _Role.ITERATOR) or id(value) in seen:
+            continue
+        seen[id(value)] = value
+        allowance -= 1
+        if role is _Role.FILE or _needs_adapting(value):
+            yield _Found(value, is_data=False, is_http=is_http)
+        if role is _Role.FILE:
+            pending.extend((each, is_http, []) for each in left_out)
+            allowance += _SAMPLE * (1 + len(left_out))
+            left_out.clear()
+            continue
+        members = _attributes_of(value)
+        if role is _Role.OTHER:
+            if _holds_lock(members):
+                continue
+            is_http = is_http or _has_content_type(value)
+        elif role is _Role.CONTAINER:
+            items = _without_scalars(items_of(value, _MAX_DATA))
+            members += items[:_SAMPLE]
+            left_out = items[_SAMPLE:] or left_out
+        pending.extend((each, is_http, left_out) for each in _without_scalars(members))
+
+
+def _role_of(value: object) -> _Role:
+    kind: type = type(value)  # unlike `isinstance`, this does not evaluate a lazy proxy
+    return _role_of_class(kind)
+
+
+@lru_cache(maxsize=1024)
+def _role_of_class(kind: type) -> _Role:
+    module = str(kind.__module__)
+    if issubclass(kind, _NO_INPUT) or module == "unittest.mock":
+        return _Role.NONE
+    # A WSGI server's body need not derive from `IOBase`.
+    if issubclass(kind, io.IOBase) or (issubclass(kind, Iterator) and hasattr(kind, "readlines")):
+        return _Role.FILE
+    if issubclass(kind, Iterator | AsyncIterator):
+        return _Role.ITERATOR
+    if issubclass(kind, CONTAINERS):
+        return _Role.CONTAINER
+    if module.startswith(("pymongo.", "bson.", "saferetry.")):
+        return _Role.NONE
+    marks = ("__pydantic_fields_set__", "__attrs_attrs__", "__struct_fields__")
+    if dataclasses.is_dataclass(kind) or any(hasattr(kind, each) for each in marks):
+        return _Role.RECORD
+    return _Role.RECORD if issubclass(kind, SimpleNamespace) else _Role.OTHER
+
+
+def _attributes_of(value: object) -> list[object]:
+    return [*dict.values(dict_of(value)), *slots_of(value).values()]
+
+
+def _without_scalars(values: Iterable[object]) -> list[object]:
+    return [each for each in values if type(each) not in SCALAR_TYPES]
+
+
+def _holds_lock(attributes: list[object]) -> bool:
+    return not _LOCKS.isdisjoint(map(type, attributes))
+
+
+def _has_content_type(value: object) -> bool:
+    """Return whether an object is an HTTP request or an upload."""
+    return hasattr(type(value), "content_type") or "content_type" in dict.keys(dict_of(value))
+
+
+def _needs_adapting(value: object) -> bool:
+    return is_instance(value, "starlette.requests", "Request") or _is_streamed_response(value)
+
+
+def _is_streamed_response(value: object) -> bool:
+    """Return whether a value is a response of `requests`, which any copy would download."""
+    is_response = is_instance(value, "requests.models", "Response")
+    return is_response and dict_of(value).get("_content_consumed") is False
+
+
+def _is_file(value: object) -> bool:
+    return _role_of(value) is _Role.FILE
+
+
+def _is_built_in(value: object) -> bool:
+    kind: type = type(value)
+    return native_base_of(kind) is kind
+
+
+def _is_input(found: _Found) -> bool:
+    """Return whether a file or an iterator holds data for the handler to read."""
+    source = found.value
+    if not _is_file(source):
+        return not is_consumer(source)  # the loop around the handler reads that
+    if _is_closed(source):
+        return False
+    if _is_built_in(source) and not (found.is_data or _is_seekable(source)):
+        return False  # a pipe or a socket
+    with suppress(Exception):  # a stream need not have these methods
+        if source.writable():
+            return source.readable() and _is_seekable(source) and not _is_at_end(source)
+    return True
+
+
+def _is_at_end(file: Any) -> bool:
+    """Tell a log or an output buffer from an upload, which is open for writing too."""
+    position = file.tell()
+    if file.seek(0, io.SEEK_END) == position:
+        return True
+    file.seek(position)
+    return False
+
+
+# Telling what has been read
+
+
+def _position_of(source: Any) -> int | None:
+    with suppress(Exception):  # it is a stream, or a text file within a loop
+        return int(source.tell()) if _is_file(source) and not _is_closed(source) else None
+    return None
+
+
+def _is_closed(file: Any) -> bool:
+    with suppress(Exception):
+        return file.closed is True
+    return False
+
+
+def _is_seekable(file: Any) -> bool:
+    with suppress(Exception):
+        return not _is_closed(file) and bool(file.seekable())
+    return False
+
+
+def _has_been_read(new: object) -> bool:
+    return _is_file(new) and (bool(_position_of(new)) or _is_closed(new))
+
+
+def _has_advanced(start: _Start) -> bool:
+    before, now = start.progress, _progress(start.found.value)
+    return len(before) != len(now) or not all(map(_is_same, before, now))
+
+
+def _is_same(old: object, new: object) -> bool:
+    return old is new or (type(old) is int and type(new) is int and old == new)
+
+
+def _progress(source: object) -> list[object]:
+    """Return what changes if a source is read: its own state, and that of those it draws from."""
+    progress: list[object] = []
+    seen: set[int] = set()
+    pending: deque[Any] = deque([source])
+    while pending and len(seen) < _MAX_PARTS:
+        part = pending.popleft()
+        if id(part) in seen:
+            continue
+        seen.add(id(part))
+        progress.append(_is_file(part) and _is_closed(part))
+        if (position := _position_of(part)) is not None:
+            progress.append(position)
+            continue
+        members: list[Any] = _attributes_of(part)
+        if _is_built_in(part):  # such as the variables of a generator, or the file of a CSV reader
+            progress += _counters_of(part)  # first, because it gives a generator a frame object
+            members += gc.get_referents(part)[:_MAX_PARTS]
+        progress += members
+        progress += [len(each) for each in members if type(each) in (list, deque, bytearray)]
+        pending.extend(
+            each
+            for each in members
+            if type(each) in _LINKS or _role_of(each) in (_Role.FILE, _Role.ITERATOR)
+        )
+    return progress
+
+
+def _counters_of(built_in: object) -> list[object]:
+    if isinstance(built_in, GeneratorType | AsyncGeneratorType):
+        frame = built_in.gi_frame if isinstance(built_in, GeneratorType) else built_in.ag_frame
+        return [frame and frame.f_lasti]
+    with suppress(Exception):  # a length may be too large
+        return [operator.length_hint(built_in), getattr(built_in, "line_num", None)]
+    return []
+
+
+# Rewinding and intercepting
+
+
+def _seek(file: Any, position: int | None) -> bool:
+    """Rewind a file, and return whether that has worked."""
+    with suppress(Exception):
+        if position is not None:
+            file.seek(position)
+            return _position_of(file) == position
+    return False
+
+
+def _can_intercept(found: _Found) -> bool:
+    """Return whether a spent source can wait with its error until the handler reads it."""
+    source = found.value
+    if not _is_file(source):
+        return False
+    if not (found.is_data and _is_built_in(source)):
+        return True
+    # `for` and `with` bypass a built-in file's methods, but this one may be a lookup file.
+    return isinstance(source, io.TextIOWrapper) and _is_seekable(source)
+
+
+def _override(owner: object, methods: Mapping[str, Callable[..., object]], undo: ExitStack) -> None:
+    """Give one object other methods, until `undo` is closed."""
+    attributes = dict_of(owner)
+    undo.callback(
+        attributes.update, {name: attributes[name] for name in attributes.keys() & methods}
+    )
+    for name, method in methods.items():
+        attributes[name] = method
+        undo.callback(attributes.pop, name, None)
+
+
+def _download_when_iterated(response: Any, undo: ExitStack) -> None:
+    """Let `iter_content` and `iter_lines` keep the body, so that a rerun can iterate again."""
+
+    def iter_content(*args: Any, **kwargs: Any) -> object:
+        dict_of(response).pop("iter_content", None)
+        _ = response.content
+        return response.iter_content(*args, **kwargs)
+
+    _override(response, {"iter_content": iter_content}, undo)

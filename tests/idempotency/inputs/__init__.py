@@ -1,0 +1,1 @@
+"""What a handler reads from its arguments and its request, through a rerun."""
