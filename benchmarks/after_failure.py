@@ -2,6 +2,7 @@
 
 Each round first fails a bulk write and catches its error. It then times unrelated batches of the
 same size into the same collection, which the guard against repeated writes must rule out cheaply.
+The last part times small bulk writes of `$inc` after many such writes have been rejected halfway.
 Each variant has its own process, and the variants alternate, as in `benchmarks.client`.
 """
 
@@ -12,12 +13,14 @@ import random
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from multiprocessing import get_context
 from typing import Any
 
 import pymongo
+from pymongo import UpdateOne
 from pymongo.collection import Collection
 from pymongo.errors import BulkWriteError
 
@@ -28,6 +31,8 @@ from saferetry._demo.mongod import Mongod
 BATCH_SIZE = 500
 BATCHES_PER_ROUND = 5
 DIMENSIONS = 384
+REJECTIONS = (15, 150)
+INCREMENTS_PER_ROUND = 50
 CLIENTS = {BASELINE: pymongo.MongoClient, IMPORT: MongoClient}
 
 Batch = list[dict[str, Any]]
@@ -86,6 +91,38 @@ def run_round(fail: Callable[[Collection, Batch], None], new_batch: Callable[[],
     return Timing(wall=time.perf_counter() - wall_start, cpu=time.process_time() - cpu_start)
 
 
+def increments(last: str) -> list[UpdateOne]:
+    """Return increments of nine random counters, and of one more."""
+    keys = [*random.sample(range(100_000), 9), last]
+    return [UpdateOne({"_id": key}, {"$inc": {"n": 1}}, upsert=True) for key in keys]
+
+
+def run_round_of_increments(rejections: int) -> Timing:
+    rows = _state.rows
+    rows.drop()  # which makes the guard forget the previous round
+    rows.insert_one({"_id": "bad", "n": "text"})
+    for _ in range(rejections):
+        with suppress(BulkWriteError):
+            rows.bulk_write(increments("bad"))
+    batches = [increments("good") for _ in range(INCREMENTS_PER_ROUND)]
+    wall_start = time.perf_counter()
+    cpu_start = time.process_time()
+    for batch in batches:
+        rows.bulk_write(batch)
+    return Timing(wall=time.perf_counter() - wall_start, cpu=time.process_time() - cpu_start)
+
+
+def compare(title: str, uri: str, one_round: Callable[[], Timing], rounds: int) -> None:
+    pools = {
+        name: ProcessPoolExecutor(1, get_context("spawn"), connect, (uri, name)) for name in CLIENTS
+    }
+    timings = run_alternately(pools, one_round, rounds)
+    for pool in pools.values():
+        pool.shutdown()
+    print(f"\n{title}")
+    print_ratios(timings, BASELINE)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.after_failure", description=__doc__)
     parser.add_argument("--rounds", type=int, default=20, help="measurements per variant")
@@ -93,17 +130,11 @@ def main() -> None:
     with Mongod() as server:
         for failure, fail in FAILURES.items():
             for new_batch in (embeddings, events):
-                pools = {
-                    name: ProcessPoolExecutor(1, get_context("spawn"), connect, (server.uri, name))
-                    for name in CLIENTS
-                }
-                timings = run_alternately(
-                    pools, partial(run_round, fail, new_batch), options.rounds
-                )
-                for pool in pools.values():
-                    pool.shutdown()
-                print(f"\n{new_batch.__name__} after {failure}")
-                print_ratios(timings, BASELINE)
+                title = f"{new_batch.__name__} after {failure}"
+                compare(title, server.uri, partial(run_round, fail, new_batch), options.rounds)
+        for rejections in REJECTIONS:
+            title = f"increments after {rejections} rejected ones"
+            compare(title, server.uri, partial(run_round_of_increments, rejections), options.rounds)
 
 
 if __name__ == "__main__":

@@ -159,9 +159,15 @@ class MultiWrite:
             return
         operation = self._operation
         namespaces = operation.namespaces
-        for failed in _recent_failures():
+        failures = [failed for failed in _recent_failures() if failed.namespaces == namespaces]
+        if not failures:
+            return
+        suspects = FailedStatements.sift(
+            (failed.statements for failed in failures), self._writes, operation.codec_options
+        )
+        for failed in failures:
             if (
-                failed.namespaces == namespaces
+                failed.statements in suspects
                 and not failed.deletes
                 and failed.caller.is_current
                 and failed.statements.are_repeated_by(

@@ -8,8 +8,10 @@ ObjectId in any other field may as well come from the data.
 
 from __future__ import annotations
 
+import copy
 import datetime as dt
 import hashlib
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
@@ -27,6 +29,7 @@ from saferetry._driver.types import Document
 _NEAR = 120.0  # seconds around a failed call in which an attempt may have read the clock
 _TIME_UNITS = (1, 10**3, 10**6, 10**9)  # per second
 _PRECISION = 0.001  # seconds; times are often cut to BSON's milliseconds
+_SIFTED_STATEMENTS = 5  # these tell nearly all writes apart
 _TIME = bson.MinKey()  # takes the place of a time in a digest
 _NEW_ID = bson.MaxKey()  # likewise, of an element's `_id`
 
@@ -98,6 +101,35 @@ class FailedStatements:
             if write.kind == "insert"
         ]
         self._may_be_rebuilt = _are_identified(inserts)
+
+    @staticmethod
+    def sift(
+        failures: Iterable[FailedStatements],
+        writes: Sequence[WriteOperation],
+        codec: CodecOptions[Any],
+    ) -> set[FailedStatements]:
+        """Return the failures that a later write may repeat, with one fingerprint for all of them.
+
+        That is made for a period which covers those of all failures. It equals the one that a
+        failure would make itself, unless it has a time from outside that failure's own period.
+        """
+        suspects = {each for each in failures if len(each._originals) == len(writes)}
+        for index, write in enumerate(writes[:_SIFTED_STATEMENTS]):
+            if len(suspects) <= 1:
+                break
+            widest = copy.copy(next(iter(suspects)))
+            widest._earliest = min(each._earliest for each in suspects)
+            widest._latest = max(clock.since_epoch(), *(each._latest for each in suspects))
+            later = widest._fingerprint(write, codec)
+            first, last = min(later.times, default=math.inf), max(later.times, default=-math.inf)
+            suspects = {
+                each
+                for each in suspects
+                if each._originals[index].digest == later.digest
+                or first < each._earliest
+                or last > each._latest
+            }
+        return suspects
 
     def are_repeated_by(
         self, writes: Sequence[WriteOperation], let: Document | None, codec: CodecOptions[Any]

@@ -1,0 +1,58 @@
+"""The guard against repeated writes, while it remembers many failures at once."""
+
+import time
+
+import pytest
+from pymongo import UpdateOne
+from pymongo.errors import BulkWriteError
+
+from saferetry._retry.guard import write_comparison
+from saferetry.errors import RetryRefusedError
+from tests.support.driving import done
+
+
+def increments(amount, last=1, **fields):
+    """Return a bulk write whose second statement fails if it meets the document with a text."""
+    first = {"$inc": {"n": amount}, "$set": {"state": "seen", **fields}}
+    return [UpdateOne({"_id": 0}, first), UpdateOne({"_id": last}, {"$inc": {"n": 1}})]
+
+
+async def fail(orders, requests):
+    with pytest.raises(BulkWriteError):
+        await done(orders.bulk_write(requests))
+
+
+@pytest.fixture
+def orders(store):
+    store.direct.update_one({"_id": 1}, {"$set": {"n": "text"}})
+    return store.orders()
+
+
+async def test_healthy_write_is_fingerprinted_once_for_all_failures(orders, monkeypatch):
+    for amount in range(10):
+        await fail(orders, increments(amount, at=time.time()))
+    digested = []
+    monkeypatch.setattr(write_comparison, "_digest", lambda value, _: digested.append(value))
+    await done(orders.bulk_write(increments(10, last=2, at=time.time())))
+    assert 0 < len(digested) <= 2  # it is checked again when it has its connection
+
+
+async def test_each_of_many_failures_is_refused(orders):
+    for amount in range(5):
+        await fail(orders, increments(amount, at=time.time()))
+    for amount in range(5):
+        with pytest.raises(RetryRefusedError):
+            await done(orders.bulk_write(increments(amount, at=time.time())))
+
+
+@pytest.mark.parametrize(("offset", "repeated"), [(-100, 1), (150, 0)])
+async def test_time_that_is_near_only_another_failure_does_not_hide_the_repetition(
+    orders, monkeypatch, offset, repeated
+):
+    started = time.time()
+    writes = [increments(amount, at=started + offset) for amount in range(2)]
+    for requests, now in zip(writes, (started, started + 50), strict=True):
+        monkeypatch.setattr("saferetry._base.clock.since_epoch", lambda now=now: now)
+        await fail(orders, requests)
+    with pytest.raises(RetryRefusedError):
+        await done(orders.bulk_write(writes[repeated]))
