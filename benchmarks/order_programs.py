@@ -35,7 +35,7 @@ from tests.support import random_name
 TOPIC = "orders"
 POLL_SIZE = 500
 CALLS_PER_ROUND = 100
-TOPIC_SIZE = 10 * POLL_SIZE
+TOPIC_SIZE = 8 * POLL_SIZE
 
 _TIMESTAMP = 1_767_225_600_000  # milliseconds
 _TIMEOUT = 120  # seconds
@@ -179,17 +179,17 @@ class Program:
 
     def run_round(self) -> Cost:
         """Handle further orders, check that they are stored, and return the cost of one."""
-        numbers = list(islice(self._numbers, self.orders_per_round))
+        numbers = islice(self._numbers, self.orders_per_round)
         values = {number: encoded_order(number) for number in numbers}
         start = self.meter.read()
         self.handle(values)
         cost = self.meter.read().since(start, len(values))
-        self.check(numbers)
+        self.check(values)
         return cost
 
-    def check(self, numbers: Iterable[int]) -> None:
+    def check(self, values: dict[int, bytes]) -> None:
         """Raise a `RuntimeError` unless these orders are stored with their totals."""
-        expected = {number: json.loads(encoded_order(number))["total"] for number in numbers}
+        expected = {number: json.loads(value)["total"] for number, value in values.items()}
         with pymongo.MongoClient(self.setting.uri) as client:
             orders = client[self.orders.database.name].orders
             stored = orders.find({"_id": {"$in": list(expected)}}, {"total": True})
@@ -289,7 +289,7 @@ class TopicConsumer(Program):
     def __init__(self, setting: Setting, *, batch: bool) -> None:
         super().__init__(setting)
         self._batch = batch
-        self._timed = range(2 * POLL_SIZE, 8 * POLL_SIZE) if batch else range(100, POLL_SIZE + 100)
+        self._timed = range(2 * POLL_SIZE, 6 * POLL_SIZE) if batch else range(50, 350)
         self._dump = models().dump
         self._readings: list[tuple[int, Cost]] = []  # with the number of the call's first order
         self._is_done = threading.Event()
@@ -303,7 +303,7 @@ class TopicConsumer(Program):
         else:
             self._run_loop()
         (first, start), (last, end) = self._readings
-        self.check(range(first, last))
+        self.check({number: encoded_order(number) for number in range(first, last)})
         return end.since(start, last - first)
 
     def _on_call(self, number: int) -> None:

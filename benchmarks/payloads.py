@@ -17,6 +17,7 @@ import cProfile
 import logging
 import pstats
 import statistics
+import sys
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
@@ -76,6 +77,13 @@ def run_round(row: str, setting: Setting) -> Cost:
     return program_of(row, setting).run_round()
 
 
+def new_process() -> ProcessPoolExecutor:
+    """Return a process that has run no program, forked from one that has only the imports."""
+    context = get_context("forkserver")
+    context.set_forkserver_preload([programs.__name__, Broker.__module__])
+    return ProcessPoolExecutor(1, context)
+
+
 def mean_of(costs: list[Cost]) -> Cost:
     return Cost(
         statistics.mean(cost.wall for cost in costs),
@@ -90,10 +98,7 @@ def measure(row: str, plain: Setting, rounds: int) -> Run:
     watched = replace(protected, watches_locks=True)
     rounds = 1 if row in TOPIC_ROWS else rounds
     costs: dict[Setting, list[Cost]] = {plain: [], protected: [], watched: []}
-    spawn = get_context("spawn")
-    with ProcessPoolExecutor(1, spawn) as first, ProcessPoolExecutor(1, spawn) as second:
-        for started in [process.submit(int) for process in (first, second)]:
-            started.result()  # both import their modules at once
+    with new_process() as first, new_process() as second:
         turns = [(first, plain), (second, protected)] * rounds
         for process, setting in turns + [(second, watched)] * max(1, rounds // 2):
             costs[setting].append(process.submit(run_round, row, setting).result())
@@ -121,6 +126,7 @@ def print_profile(row: str, setting: Setting, lines: int) -> None:
     program.run_round()
     print(row)
     pstats.Stats(profile).strip_dirs().sort_stats("tottime").print_stats(lines)
+    sys.stdout.flush()
 
 
 def start_broker(stack: ExitStack) -> str:
@@ -135,13 +141,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.payloads", description=__doc__)
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS), metavar="ROW")
     parser.add_argument("--runs", type=int, default=3, help="pairs of processes for each row")
-    parser.add_argument("--rounds", type=int, default=4, help="turns of each process in a run")
+    parser.add_argument("--rounds", type=int, default=3, help="turns of each process in a run")
     parser.add_argument(
         "--profile", type=int, metavar="N", help="instead, list each row's N costliest functions"
     )
     parser.epilog = f"The rows are {', '.join(ROWS)}. The last two have no profile."
     options = parser.parse_args()
-    print(f"saferetry {saferetry.__version__} in {Path(saferetry.__file__).parent}")
+    print(f"saferetry {saferetry.__version__} in {Path(saferetry.__file__).parent}", flush=True)
     with ExitStack() as stack:
         port = stack.enter_context(Mongod()).port
         plain = Setting(
@@ -150,7 +156,7 @@ def main() -> None:
         if options.profile:
             for row in options.rows:
                 if row not in TOPIC_ROWS:
-                    with ProcessPoolExecutor(1, get_context("spawn")) as process:
+                    with new_process() as process:
                         setting = replace(plain, on_saferetry=True)
                         process.submit(print_profile, row, setting, options.profile).result()
             return
