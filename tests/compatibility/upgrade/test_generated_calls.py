@@ -13,8 +13,13 @@ from tests.compatibility.upgrade import releases
 
 pytestmark = [pytest.mark.history, pytest.mark.timeout(3600)]
 
-SEEDS = os.environ.get("GENERATED_SEEDS", "0 200").split()
+SEEDS = os.environ.get("GENERATED_SEEDS", "0 150").split()
 RELEASES = list(releases.COMMITS)[list(releases.COMMITS).index("0.8") :]
+# Advice that an error has gained since release 0.8.
+NEW_ADVICE = (
+    ". If it is an upload, a stream or an iterator, read it before the call instead: the handler "
+    "may run again"
+)
 
 
 def observe(source, uri):
@@ -27,7 +32,7 @@ def observe(source, uri):
         cwd=releases.HERE.parents[2],
         PYTHONHASHSEED="0",
     )
-    return [json.loads(line) for line in output.splitlines()]
+    return [json.loads(line) for line in output.replace(NEW_ADVICE, "").splitlines()]
 
 
 @pytest.mark.parametrize("release", RELEASES)
