@@ -10,6 +10,7 @@ from statistics import median
 from tests.campaign.worker_soak.timers import KINDS
 
 _DAY = 86_400  # seconds
+_BLOCKS = 12  # into which the samples of a long stage are divided
 # How far these may grow within a stage. A pool may open a connection, or a thread its stack.
 _ALLOWED_GROWTH = {"resident": 8_000_000, "objects": 1_500, "threads": 3, "descriptors": 6}
 
@@ -49,16 +50,23 @@ class Rate:
 
 
 def growth_of(samples: Sequence[Sample]) -> dict[str, float]:
-    """Return each metric's growth from the first sample to the last, along their trend.
-
-    The trend is the median slope of all pairs (Theil-Sen), which a few outliers do not move.
-    """
-    pairs = list(combinations(enumerate(samples), 2))
+    """Return each metric's growth from the first sample to the last, along their trend."""
     return {
-        metric: (len(samples) - 1)
-        * median((b.usage[metric] - a.usage[metric]) / (j - i) for (i, a), (j, b) in pairs)
+        metric: (len(samples) - 1) * _slope([sample.usage[metric] for sample in samples])
         for metric in samples[0].usage
     }
+
+
+def _slope(values: Sequence[int]) -> float:
+    """Return the median slope between all pairs (Theil-Sen) of the lowest value in each block.
+
+    Work that is under way only ever adds to a value, whereas a leak raises the lowest ones too.
+    """
+    points = list(enumerate(values))
+    size = max(1, len(points) // _BLOCKS)
+    blocks = [points[start : start + size] for start in range(0, len(points) - size + 1, size)]
+    lowest = [min(block, key=lambda point: point[1]) for block in blocks]
+    return median((b - a) / (j - i) for (i, a), (j, b) in combinations(lowest, 2))
 
 
 def rates_of_requests(samples: Sequence[Sample]) -> list[Rate]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import json
 import os
 import socket
@@ -34,8 +33,7 @@ def create_app() -> App:
     _add_handlers(app, client[NAME])
     listener = socket.create_server(("127.0.0.1", int(os.environ["SOAK_PORT"])))
     threading.Thread(target=_serve_samples, args=[listener], daemon=True).start()
-    gc.collect()
-    gc.freeze()  # so that a measurement need not visit all that was imported
+    usage.prepare()
     return app
 
 
@@ -69,6 +67,6 @@ def _add_handlers(app: App, db) -> None:
 def _serve_samples(listener: socket.socket) -> None:
     """Answer each connection with the process's usage and its requests so far."""
     while True:
-        with listener.accept()[0] as connection:
+        with listener.accept()[0] as connection, timers.gauge_lock:
             sample = {"usage": usage.measure(), "requests": timers.requests}
             connection.sendall(json.dumps(sample).encode())

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import pkgutil
+import threading
 from collections import Counter
 from functools import wraps
 from typing import NamedTuple
+
+from saferetry._consumer.polling import consumer
+from saferetry._health.gauges import Sampler
 
 
 class Kind(NamedTuple):
@@ -60,7 +64,10 @@ _FAST_TIMERS = {
 }
 FAST_KAFKA_SETTINGS = {"heartbeat.interval.ms": 300, "topic.metadata.refresh.interval.ms": 5_000}
 
+_EXTRA_POLLS = 4  # because a slow description leaves time for only one poll
+
 requests = Counter(dict.fromkeys(KINDS, 0))  # in this process, after `install`
+gauge_lock = threading.Lock()  # held for a sample of the gauges, which takes much memory for long
 
 
 def install() -> None:
@@ -71,6 +78,8 @@ def install() -> None:
     for name, kind in KINDS.items():
         owner, attribute = _resolve(kind.function)
         setattr(owner, attribute, _counted(name, getattr(owner, attribute)))
+    consumer.poll_many = _with_extra_polls(consumer.poll_many)
+    Sampler._publish = _under_lock(Sampler._publish)
 
 
 def _resolve(name: str) -> tuple[object, str]:
@@ -88,3 +97,21 @@ def _counted(name, function):
         return function(*args, **kwargs)
 
     return count
+
+
+def _with_extra_polls(poll_many):
+    def poll(client, timeout):
+        for _ in range(_EXTRA_POLLS):
+            if messages := poll_many(client, 0):
+                return messages
+        return poll_many(client, timeout)
+
+    return poll
+
+
+def _under_lock(function):
+    def call(*args):
+        with gauge_lock:
+            return function(*args)
+
+    return call

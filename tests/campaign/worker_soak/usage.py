@@ -27,6 +27,15 @@ class _MallocInfo(ctypes.Structure):
     )
 
 
+def prepare() -> None:
+    """Get the process ready for `measure`, once it has imported its modules."""
+    # Short-lived names make Python enlarge its table of interned strings once, by a megabyte.
+    for number in range(200_000):
+        sys.intern(f"name {number}")
+    gc.collect()
+    gc.freeze()  # so that a reading need not visit all that was imported
+
+
 def measure() -> dict[str, int]:
     """Return the least of several readings, which leaves out the requests that are under way."""
     libc = ctypes.CDLL(None)
