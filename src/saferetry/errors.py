@@ -82,12 +82,14 @@ def may_have_been_applied(error: BaseException) -> bool:
 
     It is False only on proof: the call never got a connection, or it only reads. The call can then
     be repeated, although the error may be permanent. It says nothing about your earlier calls.
+    Repeat the whole query, because a cursor that has failed returns nothing more. Likewise, a
+    failed `insert_many` has used up its iterator, so give it a list.
 
     Everything else is True. That includes a write that the server has rejected, a `db.command` or
-    `$merge` that was sent, a commit, `with_transaction`, a write to GridFS, `RetryRefusedError`,
-    the timeout of a repeat that has waited for an earlier write, and any error that did not come
-    from a saferetry client. An error that leaves a handler is True too, but a handler is always
-    safe to call again.
+    `$merge` that was sent, a commit, `with_transaction`, a cursor's later fetches, any call of
+    GridFS, `RetryRefusedError`, the timeout of a repeat that has waited for an earlier write, and
+    any error that did not come from a saferetry client. An error that leaves a handler is True too,
+    but a handler is always safe to call again.
 
     Raises:
         TypeError: the argument is not an exception.

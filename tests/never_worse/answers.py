@@ -29,7 +29,8 @@ def wrong_answers(cell, outcome):
             yield "cannot have been applied, but has sent its write"
         if not answer and runs_applications_code(cell):
             yield "claims to know what the application's code has done"
-        if answer and not (is_write or runs_applications_code(cell)):
+        has_later_fetches = cell.operation == "find"
+        if answer and not (is_write or has_later_fetches or runs_applications_code(cell)):
             yield "may have been applied, but only reads"
     if outcome.result is None and not any(answers) and outcome.documents != outcome.initial:
         yield "cannot have been applied, but has changed the data"

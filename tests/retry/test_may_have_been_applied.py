@@ -14,6 +14,8 @@ from pymongo.errors import (
     AutoReconnect,
     BulkWriteError,
     DuplicateKeyError,
+    EncryptionError,
+    InvalidOperation,
     NetworkTimeout,
     OperationFailure,
     PyMongoError,
@@ -26,6 +28,7 @@ from saferetry._base.proof import record_outcome
 from saferetry.errors import RetryRefusedError, may_have_been_applied
 from tests.support import PATIENCE, CommandLog, eventually, hold_updates, random_name
 from tests.support.driving import done
+from tests.support.encryption import ALGORITHM, auto_encryption, client_encryption
 from tests.support.service import sync_only
 from tests.support.timeouts import short_socket_timeout
 
@@ -184,9 +187,30 @@ async def test_reads_were_not_applied(store):
         assert not may_have_been_applied(
             await error_of(partial(orders.distinct, "n", session=session))
         )
+
+
+async def test_later_fetch_has_no_proof_because_its_repeat_returns_nothing(store):
+    orders = store.orders(retry_ms=0)
     for cursor in (orders.find(batch_size=1), await done(orders.aggregate([], batchSize=1))):
         with store.fail("getMore", closeConnection=True):
-            assert not may_have_been_applied(await error_of(cursor.to_list))
+            assert may_have_been_applied(await error_of(cursor.to_list))
+        assert await done(cursor.to_list()) == []
+
+
+async def test_failed_first_fetch_needs_a_new_query(store):
+    orders = store.orders(retry_ms=0)
+    cursor = orders.find()
+    with store.fail("find", closeConnection=True):
+        assert not may_have_been_applied(await error_of(cursor.to_list))
+    assert await done(cursor.to_list()) == []
+    assert len(await done(orders.find().to_list())) == 3
+
+
+async def test_repeat_with_a_used_iterator_raises(store, absent):
+    documents = ({"n": number} for number in range(3))
+    assert not may_have_been_applied(await error_of(partial(absent.insert_many, documents)))
+    await error_of(partial(store.orders().insert_many, documents), InvalidOperation)
+    await error_of(partial(absent.bulk_write, iter([InsertOne({})])), TypeError)
 
 
 async def test_fetch_that_runs_a_merge_may_have_been_applied(store):
@@ -233,14 +257,54 @@ async def test_upload_and_delete_of_gridfs_may_have_been_applied(store, database
     error = await error_of(partial(bucket.upload_from_stream, "name", source))
     assert source.read() == b""  # so that a repeat would store an empty file
     assert may_have_been_applied(error)
-    download = partial(bucket.download_to_stream, 1, io.BytesIO())
-    assert not may_have_been_applied(await error_of(download))
 
     file_id = gridfs.GridFSBucket(stored.database).upload_from_stream("name", b"text")
     bucket = bucket_class(database_with_outage(store, database_name, after="delete"))
     error = await error_of(partial(bucket.delete, file_id))
     assert stored.files.count_documents({}) == 0
     assert may_have_been_applied(error)
+
+
+@pytest.mark.both_runners
+async def test_download_of_gridfs_has_no_proof(store, database_name):
+    bucket_class = gridfs.AsyncGridFSBucket if store.api.is_async else gridfs.GridFSBucket
+    file_id = gridfs.GridFSBucket(store.admin[database_name]).upload_from_stream("name", b"text")
+    bucket = bucket_class(database_with_outage(store, database_name, after="find"))
+    download = partial(bucket.download_to_stream, file_id, io.BytesIO())
+    assert may_have_been_applied(await error_of(download))
+
+
+async def test_cause_of_an_applied_writes_error_has_no_proof(store, absent, database_name):
+    encryption = client_encryption(store.admin, database_name)
+    secret = encryption.encrypt("text", ALGORITHM, encryption.create_data_key("local"))
+    store.direct.update_one({"_id": 0}, {"$set": {"secret": secret}})
+    options = auto_encryption(database_name, key_vault_client=absent.database.client)
+    write = partial(store.orders(auto_encryption_opts=options).find_one_and_update, {"_id": 0})
+    error = await error_of(partial(write, INCREMENT), EncryptionError)
+    assert store.values() == [1, 0, 0]
+    assert isinstance(error.cause, ServerSelectionTimeoutError)
+    assert may_have_been_applied(error.cause)
+    assert not says_nothing_was_sent(error.cause)
+
+
+@sync_only
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_write_that_a_deprecated_record_has_resent_may_have_been_applied(store):
+    class OutageAfterFailure(CommandLog):
+        def failed(self, event):
+            store.proxy.arm(mode="refuse_new")
+
+    client = store.api.client(store.proxy.uri(), OutageAfterFailure(), serverSelectionTimeoutMS=50)
+    orders = client.shop[store.name]
+    with pymongo.timeout(PATIENCE):
+        orders.find_one()
+    store.proxy.arm(command="update")
+    with saferetry.record(budget=PATIENCE), saferetry.repeatable():
+        with pytest.raises(ServerSelectionTimeoutError) as caught:
+            orders.update_many({}, {"$set": {"n": 1}})
+        assert store.values() == [1, 1, 1]
+        assert may_have_been_applied(caught.value)
+    store.proxy.recover()
 
 
 async def test_drop_of_an_encrypted_collection_may_have_been_applied(store, database_name):

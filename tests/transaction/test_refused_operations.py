@@ -24,6 +24,12 @@ REFUSED_BY_SAFERETRY: dict[str, Callable[[Service], Awaitable[object]]] = {
     "db.command": lambda service: done(service.client.admin.command("ping")),
     "$out": lambda service: done(service.db.full.aggregate([{"$out": "out"}])),
     "$merge": lambda service: done(service.db.full.aggregate([{"$merge": "out"}])),
+    "$out of a database": lambda service: done(
+        service.db.aggregate([{"$documents": [{}]}, {"$out": "out"}])
+    ),
+    "$merge of a database": lambda service: done(
+        service.db.aggregate([{"$documents": [{}]}, {"$merge": "out"}])
+    ),
     "a snapshot session": lambda service: in_session(service, service.client, snapshot=True),
     "another client's session": lambda service: in_session(
         service, service.client, service.api.client(service.proxy.uri())

@@ -16,6 +16,8 @@ NOTHING_SENT = ", so nothing was sent."
 
 def record_outcome(error: Exception, *, has_changed_nothing: bool) -> None:
     """Store what is known about an operation. All that an error has ended must have the proof."""
+    if not has_changed_nothing:
+        withdraw_proof(error)  # its cause may be that of an inner read, such as of a key vault
     attributes = vars(error)
     attributes[_CHANGED_NOTHING] = has_changed_nothing and attributes.get(_CHANGED_NOTHING, True)
 
@@ -31,8 +33,7 @@ class CompoundCall:
 
     def __exit__(self, _type: object, exc: BaseException | None, _traceback: object) -> None:
         if exc is not None:
-            for error in chain_of(exc):
-                _withdraw_proof(error)
+            withdraw_proof(exc)
 
 
 def as_compound_call(steps: Steps[T]) -> Steps[T]:
@@ -41,7 +42,13 @@ def as_compound_call(steps: Steps[T]) -> Steps[T]:
         return (yield from steps)
 
 
-def _withdraw_proof(error: BaseException) -> None:
+def withdraw_proof(error: BaseException) -> None:
+    """Take the proof from an error, and from its causes and members."""
+    for each in chain_of(error):
+        _withdraw_own_proof(each)
+
+
+def _withdraw_own_proof(error: BaseException) -> None:
     attributes = vars(error)
     if not attributes.get(_CHANGED_NOTHING):
         return

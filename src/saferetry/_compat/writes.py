@@ -8,7 +8,7 @@ from typing import Any
 from pymongo.errors import BulkWriteError, PyMongoError, WriteError
 
 from saferetry._base.error_codes import classify, code_of
-from saferetry._base.proof import NO_CONNECTION
+from saferetry._base.proof import NO_CONNECTION, withdraw_proof
 from saferetry._base.steps import Steps
 from saferetry._compat import decisions
 from saferetry._compat.budget import sleep
@@ -79,6 +79,8 @@ def _send_repeatedly(call: Call, record: Record) -> Steps[Any]:
         try:
             return (yield call.send)
         except PyMongoError as exc:
+            if call.attempts > 1:  # this operation knows nothing of the earlier ones
+                withdraw_proof(exc)
             wait = settings.delay(call.attempts)
             is_spent = call.attempts >= settings.max_attempts or wait >= record.remaining()
             if is_spent or settings.disabled or not classify(exc).may_pass:

@@ -23,16 +23,16 @@ def has_changed_nothing(operation: Operation) -> bool:
     """Return whether there is proof for the call that is running this operation right now."""
     if operation.name in TRANSACTION_ENDS:
         return False  # an earlier call of `commit_transaction` may have committed
-    if operation.has_had_connection and not _only_reads(operation):
+    if operation.name == "getMore":
+        return False  # its cursor is dead and has lost its results, and it may have run a `$merge`
+    if operation.has_had_connection and not operation.only_reads:
         return False
     stack = traceback.walk_stack(sys._getframe(1))
-    return not any(_is_compound_write(frame, operation) for frame, _ in stack)
+    return not any(_is_compound_call(frame) for frame, _ in stack)
 
 
 def with_outcome(operation: Operation, steps: Steps[T]) -> Steps[T]:
     """Run an operation's steps, and store in their error whether the call has changed nothing."""
-    if operation.may_open_writing_cursor and operation.session is not None:
-        operation.session.has_writing_cursor = True  # type: ignore[union-attr]  # our own attribute
     try:
         return (yield from steps)
     except PyMongoError as exc:
@@ -49,19 +49,13 @@ def select_for_unacknowledged_bulk(select: Callable[[], Any]) -> Steps[Any]:
         raise
 
 
-def _only_reads(operation: Operation) -> bool:
-    if operation.name == "getMore" and hasattr(operation.session, "has_writing_cursor"):
-        return False
-    return operation.only_reads
+def _is_compound_call(frame: FrameType) -> bool:
+    """Return whether a frame is of a call of the driver that has effects between its operations.
 
-
-def _is_compound_write(frame: FrameType, operation: Operation) -> bool:
-    """Return whether a frame is of one of the driver's calls that write in several operations.
-
-    These are the writes of GridFS, and the creation and the drop of an encrypted collection. An
-    upload has no proof even at its first read, because it has already consumed some of its source.
+    These are the creation and the drop of an encrypted collection, and the calls of GridFS. Even
+    when those fail in a read, they may have consumed a source or filled a part of a destination.
     """
     module = str(frame.f_globals.get("__name__"))
     if module.startswith("gridfs."):
-        return not operation.is_read or "GridIn." in frame.f_code.co_qualname
+        return True
     return module.startswith("pymongo.") and bool(frame.f_locals.get("encrypted_fields"))

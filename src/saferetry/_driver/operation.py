@@ -130,11 +130,6 @@ class Operation:
         return self.is_read and not (self.is_raw_command or self.is_aggregate_write)
 
     @property
-    def may_open_writing_cursor(self) -> bool:
-        """Whether a `getMore` may continue its write, as for `$merge` with a `batchSize` of 0."""
-        return self.is_client_bulk or (self.is_read and not self.only_reads)
-
-    @property
     def uses_cursor(self) -> bool:
         """Whether it belongs to a cursor, which keeps the session for its later batches."""
         return self.name in ("find", "aggregate", "getMore")

@@ -157,33 +157,59 @@ handlers = st.lists(failing_handlers | st.just(QUICK), min_size=1, max_size=6)
 )
 @example(records=500, polls=[[(50, 1, True)]], before=30, tasks=1, pause=0)
 @example(records=500, polls=[[(500, 1, True), STUCK]], before=0, tasks=1, pause=0)
-def test_poll_ends_in_time_if_each_message_has_a_bulk_write_that_fails(
+def test_failing_bulk_writes_of_single_messages_have_one_reserve(
     driven_clock, source, *, records, polls, before, tasks, pause
 ):
     loop = Loop(driven_clock, source, records, grows=True)
     for number, pattern in enumerate([polls[-1], *polls]):
         messages = records if number else min(before, records)
-        # A bulk write of nearly a poll's size may be the whole poll, and so gets nearly all time.
-        is_large = max(operations for operations, _, _ in pattern) > 0.8 * records
-        limit = 0.99 * INTERVAL if is_large and source == "settings" else USABLE
+        calls = list(islice(cycle(pattern), messages))
+        kept = sum(min(units, records) for units, _, _ in calls) * USABLE / 2 / records
+        limit = max(USABLE, USABLE / 2 + kept) if source == "settings" else USABLE
         loop.poll(messages)
-        assert loop.work(islice(cycle(pattern), messages), tasks) <= limit + ROUNDING
+        assert loop.work(calls, tasks) <= limit + ROUNDING
         driven_clock.advance(pause)
 
 
+@pytest.mark.parametrize(("messages", "seconds"), [(10, USABLE), (30, 275.4), (120, 299.7)])
+def test_poll_whose_bulk_writes_fail_ends_within_the_interval(driven_clock, messages, seconds):
+    loop = Loop(driven_clock, "settings", 500, grows=True)
+    assert loop.work([(50, 1, True)] * messages) == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize(("operations", "outage"), [(1, 250), (2, 250), (50, 250), (2, 280)])
+def test_call_after_an_outage_gets_the_time_that_is_kept_for_it(driven_clock, operations, outage):
+    loop = Loop(driven_clock, "settings", 500, grows=True)
+    recovery = driven_clock.now + outage
+    while driven_clock.now < recovery:
+        call = loop.begin(max(2, operations))
+        driven_clock.now = min(driven_clock.now + call.seconds, recovery)
+        call.end(fails=True)
+    kept = 0.27 * (operations if outage < USABLE else 1)
+    for _ in range(600):
+        call = loop.begin(operations)
+        assert call.seconds >= kept - ROUNDING
+        driven_clock.advance(0.1)
+        call.end()
+
+
+def test_calls_that_fail_for_lack_of_the_reserve_do_not_keep_it_empty(driven_clock):
+    loop = Loop(driven_clock, "settings", 500, grows=True)
+    loop.work([(2, 1, True)])
+    assert max(loop.work([(2, 1, True)]) for _ in range(700)) > USABLE / 2
+
+
 @pytest.mark.parametrize("proof", ["a full poll", "an interval"])
-def test_failed_bulk_writes_leave_each_call_some_time_until_a_poll_must_have_come(
-    driven_clock, proof
-):
+def test_reserve_returns_after_failed_bulk_writes_once_a_poll_must_have_come(driven_clock, proof):
     loop = Loop(driven_clock, "settings", 500, grows=True)
     began = driven_clock.now
     loop.work([(50, 1, True)] * 30)
-    assert loop.work([(50, 1, False)]) == pytest.approx(0.054)
+    assert loop.work([(50, 1, False)]) == pytest.approx(0.27)
     if proof == "a full poll":
         loop.work([QUICK] * 499)
     else:
         driven_clock.now = began + INTERVAL + 0.1
-    assert loop.begin(50).seconds >= 27
+    assert loop.begin(50).seconds >= USABLE / 2
 
 
 @pytest.mark.parametrize(("records", "units"), [(1, 1), (40, 40)], ids=["one call", "a batch"])

@@ -184,4 +184,4 @@ async def test_failing_bulk_writes_of_single_messages_share_one_interval(
         for number in range(12):
             with pytest.raises(PyMongoError):
                 await done(handle(str(number)))
-    assert 200 < driven_clock.now - began <= 270
+    assert 200 < driven_clock.now - began <= 270 + 12 * 0.27

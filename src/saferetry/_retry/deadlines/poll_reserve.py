@@ -48,6 +48,7 @@ class RecentUnits(threading.local):
 
 class _Failure(NamedTuple):
     began: float
+    borrowing_since: float
     ended: float
     has_grown: bool
 
@@ -60,21 +61,21 @@ class FailedCalls(threading.local):
     Attributes:
         exist: whether there are any.
         has_any_grown: whether one began with a single unit, and grew by a bulk write.
-        seconds: the time for which at least one of them was running.
+        borrowed: the seconds for which at least one of them ran beyond the time kept for it.
     """
 
     exist = False
     has_any_grown = False
-    seconds = 0.0
+    borrowed = 0.0
 
     def __init__(self, interval: float, records: int) -> None:
         self._records = records
         self._later_units = RecentUnits(interval, records)
         self._failures: list[_Failure] = []  # in the order of their beginnings
 
-    def add(self, began: float, *, has_grown: bool) -> None:
-        """Count a call that has just failed."""
-        failure = _Failure(began, clock.monotonic(), has_grown)
+    def add(self, began: float, kept: float, *, has_grown: bool) -> None:
+        """Count a call that has just failed, and for which `kept` seconds were kept."""
+        failure = _Failure(began, began + kept, clock.monotonic(), has_grown)
         self._keep(sorted([*self._failures, failure])[-self._records :])
 
     def count_call(self, units: int, began: float) -> None:
@@ -85,14 +86,14 @@ class FailedCalls(threading.local):
 
     def _keep(self, failures: list[_Failure]) -> None:
         seconds, counted_until = 0.0, -math.inf
-        for began, ended, _ in failures:
-            if ended > counted_until:
-                seconds += ended - max(began, counted_until)
+        for since, ended in sorted((each.borrowing_since, each.ended) for each in failures):
+            if ended > (start := max(since, counted_until)):
+                seconds += ended - start
                 counted_until = ended
         self._failures = failures
         self.exist = bool(failures)
         self.has_any_grown = any(failure.has_grown for failure in failures)
-        self.seconds = seconds
+        self.borrowed = seconds
 
 
 class Loans:

@@ -71,9 +71,9 @@ class PollSettings(_PollShares):
     way, because a poll may have followed each.
 
     A call for one message grows by the operations of its bulk write, which may stand for as many
-    messages or for that one alone. Once such a call has failed, the calls for single messages
-    therefore get only the time that failures have left of their poll. A tenth of each share is held
-    back from that, so that a call can still succeed when MongoDB has recovered.
+    messages or for that one alone. They therefore do not return to the reserve what failed calls
+    have borrowed. The time that is kept for each operation stays, although it can make a poll late:
+    a call that will fail cannot be told from one that needs this time now that MongoDB is back.
     """
 
     explanation = (
@@ -100,7 +100,7 @@ class PollSettings(_PollShares):
         else:
             began, new_units = earlier.taken, units - earlier.units
         polled_at = self._recent_units.add(new_units, began)
-        seconds = self.kept * min(units, self.records) + self.reserve
+        seconds = self._kept_for(units) + self.reserve
         if self._loans.latest > polled_at:
             seconds -= self._borrowed_before(units, polled_at, began)
             if self._share_exceeded_at <= polled_at:  # even shares then fit, whatever was borrowed
@@ -130,7 +130,8 @@ class PollSettings(_PollShares):
 
     def count_as_lost(self, share: Share) -> None:
         """Deduct the time of a failed call. Concurrent tasks lose the same time only once."""
-        self._failed_calls.add(share.taken, has_grown=share.first_units == 1 < share.units)
+        has_grown = share.first_units == 1 < share.units
+        self._failed_calls.add(share.taken, self._kept_for(share.units), has_grown=has_grown)
         losses = self._losses
         if share.taken >= losses.began + self.interval:
             losses.began = share.taken
@@ -146,9 +147,10 @@ class PollSettings(_PollShares):
         first_units = units if earlier is None else earlier.first_units
         if first_units > 1 or (units == 1 and not self._failed_calls.has_any_grown):
             return math.inf
-        held_back = _SMALLEST_PART * self._usable
-        left = self._usable - held_back - self._failed_calls.seconds
-        return max(left, held_back / self.records) if self._failed_calls.exist else math.inf
+        return self._kept_for(units) + max(0.0, self.reserve - self._failed_calls.borrowed)
+
+    def _kept_for(self, units: int) -> float:
+        return self.kept * min(units, self.records)
 
     def _borrowed_before(self, units: int, polled_at: float, began: float) -> float:
         """Return the most that the earlier calls of a call's poll can have taken from the reserve.
