@@ -9,6 +9,9 @@ the whole rerun.
 Containers and records, such as dataclasses, hold a call's data. Any other object may be a service,
 whose iterators, pipes and sockets serve all its calls, so it is searched only for files and
 streams. If it holds a lock, other threads use it too, and it is not searched at all.
+
+An argument's files belong to the call. Those of the current HTTP request may have nothing to do
+with it, and another thread may be reading them, so they count only once the handler uses them.
 """
 
 from __future__ import annotations
@@ -18,10 +21,11 @@ import gc
 import io
 import itertools
 import operator
+import os
 import sys
 import threading
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from enum import Enum, auto
 from functools import lru_cache, partial
@@ -40,6 +44,7 @@ from typing import Any, NamedTuple, NoReturn
 from saferetry._driver.binding import AmbientTransaction, current_transaction
 from saferetry._identity.messages import is_consumer
 from saferetry._transaction.base import Transaction
+from saferetry._transaction.context import active_scopes
 from saferetry._values.models import is_instance
 from saferetry._values.objects import CONTAINERS, dict_of, items_of, native_base_of, slots_of
 from saferetry._values.serialization import SCALAR_TYPES
@@ -82,6 +87,7 @@ class _Found(NamedTuple):
     value: Any
     is_data: bool = True  # through containers and records alone
     is_http: bool = False  # through a request or an upload
+    is_passed: bool = True  # through an argument
 
 
 class _Start(NamedTuple):
@@ -106,6 +112,7 @@ class Inputs:
         self.not_to_copy: dict[int, object] = {}
         self._origin = origin
         self._transaction: AmbientTransaction | None = None
+        self._scopes = frozenset[object]()
         # The other dicts and sets are by `id` too. These describe the running attempt.
         self._roots: dict[int, object] = {}
         self._starts: dict[int, _Start] = {}
@@ -119,35 +126,43 @@ class Inputs:
         self._adapted: dict[int, object] = {}
         self._adapters = ExitStack()
 
-    def watch(self, roots: Iterable[object], *, needs_iterators: bool = True) -> None:
-        """Note the state of the input in these objects, which an attempt is about to get.
+    def watch(
+        self,
+        arguments: Collection[object],
+        requests: Collection[object] = (),
+        *,
+        needs_iterators: bool = True,
+    ) -> None:
+        """Note the state of an attempt's input. Call this in the attempt's context.
 
         Args:
-            roots: the objects.
-            needs_iterators: whether the attempt may be expected to use them.
+            arguments: what the attempt is about to get.
+            requests: what `requests_of` returns.
+            needs_iterators: whether the attempt may be expected to use the arguments' iterators.
 
         Raises:
             TransactionUsageError: an earlier attempt has used one of their iterators.
         """
         self._transaction = current_transaction.get()
-        new = {id(root): root for root in roots if id(root) not in self._roots}
-        self._roots |= new
-        for found in _search(new.values()):
+        self._scopes = active_scopes.get()
+        passed = _search(self._new_roots(arguments))
+        implied = (each._replace(is_passed=False) for each in _search(self._new_roots(requests)))
+        for found in itertools.chain(passed, implied):
             value = found.value
             if id(value) in self._known:
                 continue
             self._known[id(value)] = value
-            if type(value) is _CALLING_ITERATOR:
-                self.not_to_copy[id(value)] = value
             if _role_of(value) is _Role.OTHER:
                 self._adapt(value)
-            elif not self._is_spent(value):
-                if _is_input(found):
-                    self._starts[id(value)] = _Start(found, _position_of(value), _progress(value))
-            elif _can_intercept(found):
-                self._block(value)
-            elif needs_iterators:
-                self._refuse(value)
+            elif self._is_spent(value):
+                if _can_intercept(found):
+                    self._block(found)
+                elif needs_iterators:
+                    self._refuse(value)
+            elif not found.is_passed and _is_seekable(value):
+                self._start_at_first_use(found)
+            else:
+                self._start(found)
         if self._starts:
             self._note_shared_files()
 
@@ -176,6 +191,39 @@ class Inputs:
         self._adapters.close()
         self._adapted = {}
         self._forget_attempt()
+
+    def _new_roots(self, roots: Collection[object]) -> list[object]:
+        new = {id(root): root for root in roots if id(root) not in self._roots}
+        self._roots |= new
+        return list(new.values())
+
+    def _is_running_here(self) -> bool:
+        """Return whether the caller is the attempt, or a task or thread with its context."""
+        return self._scopes <= active_scopes.get()
+
+    def _start(self, found: _Found) -> None:
+        source = found.value
+        if not _is_input(found):
+            return
+        self._starts[id(source)] = _Start(found, _position_of(source), _progress(source))
+        if any(type(part) is _CALLING_ITERATOR for part in _parts_of(source)):
+            self.not_to_copy[id(source)] = source
+
+    def _start_at_first_use(self, found: _Found) -> None:
+        undo = self._blocks.enter_context(ExitStack())
+
+        def noting(method: Callable[..., object]) -> Callable[..., object]:
+            def use(*args: object, **kwargs: object) -> object:
+                if self._is_running_here() and id(found.value) not in self._starts:
+                    undo.close()
+                    self._start(found)
+                return method(*args, **kwargs)
+
+            return use
+
+        file = _innermost(found.value)
+        names = [name for name in (*_READS, "seek", "close") if hasattr(type(file), name)]
+        _override(file, {name: noting(getattr(file, name)) for name in names}, undo)
 
     def _forget_attempt(self) -> None:
         _in_flight.discard(self)
@@ -216,26 +264,31 @@ class Inputs:
             transaction.lifecycle.doom(error, retry=False)  # even if the handler catches it
         raise error
 
-    def _block(self, stream: Any) -> None:
+    def _block(self, found: _Found) -> None:
         """Refuse the attempt's reading of a spent stream, unless it first seeks by itself."""
         undo = self._blocks.enter_context(ExitStack())
+        stream = found.value
         is_closed = _is_closed(stream)
         # A loop over a built-in text file calls none of its methods, but those of its buffer.
         target = stream.buffer if isinstance(stream, io.TextIOWrapper) and not is_closed else stream
 
-        def refuse(*_args: object, **_kwargs: object) -> NoReturn:
-            self._refuse(stream)
+        def guarded(name: str) -> Callable[..., object]:
+            method = getattr(target, name)
 
-        def seek(*args: Any, **kwargs: Any) -> object:
-            position = real_seek(*args, **kwargs)
-            undo.close()
-            return position
+            def use(*args: object, **kwargs: object) -> object:
+                if not (found.is_passed or self._is_running_here()):
+                    return method(*args, **kwargs)
+                if name != "seek" or is_closed:
+                    self._refuse(stream)
+                position = method(*args, **kwargs)
+                undo.close()
+                return position
 
-        real_seek: Any = getattr(target, "seek", None)
-        methods: dict[str, Callable[..., object]] = {"seek": seek}
-        methods |= dict.fromkeys(_USES if is_closed else _READS, refuse)
+            return use
+
         kind = type(target)
-        methods = {name: each for name, each in methods.items() if hasattr(kind, name)}
+        names = _USES if is_closed else (*_READS, "seek")
+        methods = {name: guarded(name) for name in names if callable(getattr(kind, name, None))}
         try:  # Python looks for special methods in the class alone
             members = {name: staticmethod(each) for name, each in methods.items()}
             target.__class__ = type(kind.__name__, (kind,), {"__slots__": (), **members})
@@ -339,7 +392,10 @@ def _search_object(root: object, seen: dict[int, object]) -> Iterator[_Found]:
 
 def _role_of(value: object) -> _Role:
     kind: type = type(value)  # unlike `isinstance`, this does not evaluate a lazy proxy
-    return _role_of_class(kind)
+    role = _role_of_class(kind)
+    # An async wrapper, such as that of aiofiles, is rewound through its file.
+    is_wrapper = role is _Role.ITERATOR and hasattr(kind, "readlines")
+    return _Role.OTHER if is_wrapper and any(map(_is_file, _attributes_of(value))) else role
 
 
 @lru_cache(maxsize=1024)
@@ -363,6 +419,8 @@ def _role_of_class(kind: type) -> _Role:
 
 
 def _attributes_of(value: object) -> list[object]:
+    if type(value) in CONTAINERS:  # the commonest
+        return []
     return [*dict.values(dict_of(value)), *slots_of(value).values()]
 
 
@@ -415,11 +473,15 @@ def _is_input(found: _Found) -> bool:
 
 def _is_at_end(file: Any) -> bool:
     """Tell a log or an output buffer from an upload, which is open for writing too."""
-    position = file.tell()
-    if file.seek(0, io.SEEK_END) == position:
-        return True
-    file.seek(position)
-    return False
+    # Without seeking, because another thread may be using it.
+    file = _innermost(file)
+    size = len(file.getvalue()) if hasattr(file, "getvalue") else os.fstat(file.fileno()).st_size
+    return bool(file.tell() >= size)
+
+
+def _innermost(file: object) -> Any:
+    """Return the file to which a wrapper such as `SpooledTemporaryFile` passes all its work."""
+    return next(filter(_is_file, _attributes_of(file)), file)
 
 
 # Telling what has been read
@@ -459,29 +521,37 @@ def _is_same(old: object, new: object) -> bool:
 def _progress(source: object) -> list[object]:
     """Return what changes if a source is read: its own state, and that of those it draws from."""
     progress: list[object] = []
-    seen: set[int] = set()
-    pending: deque[Any] = deque([source])
-    while pending and len(seen) < _MAX_PARTS:
-        part = pending.popleft()
-        if id(part) in seen:
-            continue
-        seen.add(id(part))
-        progress.append(_is_file(part) and _is_closed(part))
-        if (position := _position_of(part)) is not None:
-            progress.append(position)
-            continue
-        members: list[Any] = _attributes_of(part)
-        if _is_built_in(part):  # such as the variables of a generator, or the file of a CSV reader
+    for part in _parts_of(source):
+        progress += [_is_file(part) and _is_closed(part), _position_of(part)]
+        if _is_built_in(part):
             progress += _counters_of(part)  # first, because it gives a generator a frame object
-            members += gc.get_referents(part)[:_MAX_PARTS]
+        members = _members_of(part)
         progress += members
         progress += [len(each) for each in members if type(each) in (list, deque, bytearray)]
-        pending.extend(
-            each
-            for each in members
-            if type(each) in _LINKS or _role_of(each) in (_Role.FILE, _Role.ITERATOR)
-        )
     return progress
+
+
+def _parts_of(source: object) -> Collection[object]:
+    """Return a source, and the files and iterators that it draws from."""
+    parts: dict[int, object] = {}
+    pending = deque([source])
+    while pending and len(parts) < _MAX_PARTS:
+        part = pending.popleft()
+        if id(part) not in parts:
+            parts[id(part)] = part
+            pending.extend(
+                each
+                for each in _members_of(part)
+                if type(each) in _LINKS or _role_of(each) in (_Role.FILE, _Role.ITERATOR)
+            )
+    return parts.values()
+
+
+def _members_of(part: object) -> list[Any]:
+    """Return what a part holds, such as the variables of a generator. A position says enough."""
+    if _position_of(part) is not None:
+        return []
+    return _attributes_of(part) + gc.get_referents(part)[:_MAX_PARTS]
 
 
 def _counters_of(built_in: object) -> list[object]:

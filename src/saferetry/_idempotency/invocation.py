@@ -131,8 +131,8 @@ class Invocation:
         if self.identity.is_message:
             arguments = self.handler.message_parameters.without_services(arguments)
         # Before the first copy, which could read an input.
-        roots = [*self._uncompared(arguments), *requests_of(self._instance)]
-        self._watch_inputs(roots, needs_iterators=needs_iterators)
+        requests = requests_of(self._instance)
+        self._watch_inputs(self._uncompared(arguments), requests, needs_iterators=needs_iterators)
         if self._snapshot is None:
             fingerprint = self.identity.fingerprint
             models = fingerprint.details.models if fingerprint else ()
@@ -142,7 +142,7 @@ class Invocation:
                 _identify_if_changed, self._snapshot, self._identify_later()
             )
         # A deserializer may have made a message's payload a stream or an iterator.
-        self._watch_inputs(self._snapshot.uncopied, needs_iterators=needs_iterators)
+        self._watch_inputs(self._snapshot.uncopied, (), needs_iterators=needs_iterators)
         if self._snapshot.restores_in_place:
             self._snapshot.odm.acquire()
             self.identity.attempt_id = secrets.token_hex(8)
@@ -157,10 +157,12 @@ class Invocation:
             if not ((has_fingerprint and self.handler.compares(name)) or holds_messages(value))
         ]
 
-    def _watch_inputs(self, roots: Collection[object], *, needs_iterators: bool) -> None:
-        if roots:
+    def _watch_inputs(
+        self, arguments: Collection[object], requests: Collection[object], *, needs_iterators: bool
+    ) -> None:
+        if arguments or requests:
             self._inputs = self._inputs or Inputs(self.handler.origin)
-            self._inputs.watch(roots, needs_iterators=needs_iterators)
+            self._inputs.watch(arguments, requests, needs_iterators=needs_iterators)
 
     def _identify_later(self) -> Callable[[], CallIdentity]:
         """Return a function that identifies a call with the caller's objects as they are then."""

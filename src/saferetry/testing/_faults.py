@@ -94,7 +94,7 @@ def deliver_twice(handler: Callable[..., Any], *args: Any, **kwargs: Any) -> Any
     inputs = Inputs(name)
 
     def deliver() -> Any:
-        inputs.watch([args, kwargs, *requests_of(getattr(handler, "__self__", None))])
+        inputs.watch([args, kwargs], requests_of(getattr(handler, "__self__", None)))
         keep = inputs.not_to_copy
         return handler(*copy_if_possible(args, keep), **copy_if_possible(kwargs, keep))
 

@@ -5,7 +5,7 @@ import gzip
 import io
 import tempfile
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -16,6 +16,7 @@ from urllib.request import urlopen
 
 import django.conf
 import flask
+import pydantic
 import requests
 import starlette.requests
 from django.core.handlers.asgi import ASGIRequest
@@ -100,6 +101,24 @@ class Download(io.RawIOBase):
         return len(data)
 
 
+class AsyncFile:
+    """A wrapper with the shape of that of aiofiles."""
+
+    def __init__(self, file):
+        self._file = file
+
+    async def readlines(self):
+        return self._file.readlines()
+
+    def __aiter__(self):
+        return self
+
+    async def __anext__(self):
+        if line := self._file.readline():
+            return line
+        raise StopAsyncIteration
+
+
 def environ_of(content, *, as_form):
     content_type = "text/csv"
     if as_form:
@@ -119,6 +138,12 @@ def flask_request(workshop, *, as_form=True, is_global=False):
         workshop.cleanup.enter_context(context)
         return None
     return context.request
+
+
+def parsed_flask_request(workshop):
+    """A check of a CSRF token, for example, parses the form before the view runs."""
+    flask_request(workshop, is_global=True)
+    assert flask.request.files
 
 
 def django_request(workshop, *, as_form=True, is_asgi=False):
@@ -318,6 +343,17 @@ SOURCES = {
     "Flask global": upload(
         partial(flask_request, is_global=True), lambda _, n: flask.request.files["file"].read(n)
     ),
+    "Flask global, parsed": upload(
+        parsed_flask_request, lambda _, n: flask.request.files["file"].read(n)
+    ),
+    "Flask global, parsed, by line": Source(
+        parsed_flask_request, lambda _, n: read_items(flask.request.files["file"], n), WHOLE
+    ),
+    "Flask global, parsed and closed": Source(
+        parsed_flask_request,
+        lambda _, n: read_and_close(flask.request.files["file"].stream, n),
+        REFUSED,
+    ),
     "Flask global, closed": Source(
         partial(flask_request, is_global=True),
         lambda _, n: read_and_close(flask.request.files["file"].stream, n),
@@ -381,6 +417,13 @@ SOURCES = {
     "buffered stream": iterator(
         lambda w: io.BufferedReader(Download(w.content)), read_items, REFUSED
     ),
+    "mapped chunks": iterator(lambda w: map(bytes, chunks_of_file(w)), read_items, REFUSED),
+    "validated list": iterator(
+        lambda w: pydantic.TypeAdapter(Iterable[bytes]).validate_python(lines_of(w)),
+        read_items,
+        REFUSED,
+    ),
+    "async file": iterator(lambda w: AsyncFile(opened(w)), read_async_items, WHOLE, is_async=True),
     "CSV reader": iterator(lambda w: csv.reader(opened(w, "r")), read_rows, REFUSED),
     "generator": iterator(lambda w: (line for line in lines_of(w)), read_items, REFUSED),
     "started generator": iterator(started_generator, read_items, REFUSED),

@@ -10,6 +10,7 @@ import queue
 import socket
 import threading
 import uuid
+from contextvars import Context
 from dataclasses import dataclass
 from tempfile import SpooledTemporaryFile
 from types import SimpleNamespace
@@ -18,7 +19,7 @@ import flask
 import pytest
 import requests
 
-from saferetry import App
+from saferetry import App, outside_transaction
 from saferetry.errors import ConfigurationError, TransactionUsageError
 from saferetry.testing import AsyncMockClient, MockClient, make_message
 from tests.idempotency.inputs.sources import FLASK_APP, SMALL, Download, environ_of
@@ -243,6 +244,50 @@ def test_a_view_reads_its_request_again(app, client):
         view.post("upload-1")
 
     assert uploads == [SMALL, SMALL]
+
+
+@pytest.mark.parametrize("as_form", [True, False])
+def test_another_thread_reads_the_request_undisturbed(run_twice, as_form):
+    chunks = []
+
+    def let_it_read(_):
+        thread = threading.Thread(
+            target=Context().run, args=[lambda: chunks.append(file.read(100))]
+        )
+        thread.start()
+        thread.join()
+
+    with FLASK_APP.request_context(environ_of(SMALL, as_form=as_form)):
+        file = flask.request.files["file"] if as_form else flask.request.stream
+        run_twice(None, let_it_read)
+        chunks.append(file.read())
+
+    assert b"".join(chunks) == SMALL
+
+
+def test_a_call_without_a_rerun_does_not_move_a_file(app):
+    class Upload(io.BytesIO):
+        def seek(self, *arguments):
+            moves.append(arguments)
+
+    @app.once(key="key", same=())
+    def store(key, form):
+        pass
+
+    moves = []
+    store("upload-1", Service(file=Upload(SMALL)))
+
+    assert not moves
+
+
+def test_a_request_that_is_read_outside_the_transaction_is_rewound(run_twice):
+    def read(_):
+        with outside_transaction():
+            return flask.request.files["file"].read()
+
+    with FLASK_APP.request_context(environ_of(SMALL, as_form=True)):
+        assert flask.request.files
+        assert run_twice(None, read) == [SMALL, SMALL]
 
 
 def test_a_nested_call_in_a_rerun_uses_the_cached_body(app, run_twice):
