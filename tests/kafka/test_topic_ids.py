@@ -44,5 +44,8 @@ def test_stand_in_serves_a_program_that_uses_the_class():
     assert not isinstance("text", stand_in)
     assert type(Own(1, 2)) is Own
     assert not isinstance(Uuid(1, 2), Own)
+    assert all(issubclass(each, stand_in) for each in (Uuid, stand_in, Own))
+    assert not issubclass(str, stand_in)
+    assert not issubclass(Uuid, Own)
     with pytest.raises(TypeError):
         stand_in("text", 2)

@@ -26,6 +26,9 @@ class _StandInType(type):
     def __instancecheck__(cls, value: object) -> bool:
         return isinstance(value, Uuid) if cls is _StandIn else super().__instancecheck__(value)
 
+    def __subclasscheck__(cls, other: type) -> bool:
+        return issubclass(other, Uuid) if cls is _StandIn else super().__subclasscheck__(other)
+
 
 _StandIn = _StandInType("Uuid", (Uuid,), {"__doc__": Uuid.__doc__})
 
