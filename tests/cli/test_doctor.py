@@ -247,6 +247,18 @@ def test_configuration_error_is_reported_without_a_traceback(monkeypatch):
         main()
 
 
+@pytest.mark.parametrize(
+    ("settings", "worker"),
+    [
+        ({"max.poll.interval.ms": 30_000}, "a worker"),  # the relay has a consumer too
+        ({"enable.idempotence": True, "retries": 0}, "a worker with topics"),  # it ignores these
+    ],
+)
+def test_doctor_says_which_worker_would_refuse_kafkas_settings(settings, worker):
+    *_, finding = examine("not a URI:", kafka={"bootstrap.servers": "", **settings})
+    assert f"which {worker} would refuse" in finding.change
+
+
 async def report(*_):
     pass
 

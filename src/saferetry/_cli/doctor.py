@@ -525,13 +525,20 @@ def _check_kafka(settings: Mapping[str, object]) -> Finding:
 
         from saferetry._kafka import clients  # noqa: PLC0415 - optional dependency
         from saferetry._kafka.cluster import check_login  # noqa: PLC0415 - optional dependency
+        from saferetry._outbox.relay.producer import check_settings  # noqa: PLC0415 - optional
 
+    # The doctor knows neither the app's name, which is the only valid `group.id`, nor its topics.
+    worker = "a worker"
     try:
-        # The doctor does not know the app, whose name is the only valid `group.id`.
         config = KafkaConfig(str(settings.get("group.id", "saferetry-doctor")), settings)
-        _build_workers_clients(config)
+        offline = config.offline()
+        offline.settings["error_cb"] = lambda _error: None  # the lack of brokers is no news
+        check_settings(offline)
+        worker = "a worker with topics"
+        clients.group_consumer(offline, {}, on_commit=lambda *_: None).close()
+        clients.dead_letter_producer(offline).close()
     except ConfigurationError as exc:
-        change = "correct the Kafka settings, which a worker would refuse"
+        change = f"correct the Kafka settings, which {worker} would refuse"
         return Finding("kafka", str(exc), change, is_wrong=True)
     try:
         check_login(config.settings)
@@ -549,18 +556,6 @@ def _check_kafka(settings: Mapping[str, object]) -> Finding:
         f"cluster {cluster.cluster_id}, brokers: {len(cluster.brokers)}, "
         f"topics: {len(cluster.topics)}",
     )
-
-
-def _build_workers_clients(config: KafkaConfig) -> None:
-    """Let each client of a worker judge the settings, without connecting."""
-    from saferetry._kafka import clients  # noqa: PLC0415 - optional dependency
-    from saferetry._outbox.relay.producer import check_settings  # noqa: PLC0415 - optional
-
-    offline = config.offline()
-    offline.settings["error_cb"] = lambda _error: None  # the lack of brokers is no news
-    clients.group_consumer(offline, {}, on_commit=lambda *_: None).close()
-    clients.dead_letter_producer(offline).close()
-    check_settings(offline)
 
 
 def _report_facts(uri: str, database: str, versions: str) -> Finding:
