@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 from unittest import mock
 
 import pytest
-from confluent_kafka import Consumer, KafkaError, KafkaException
+from confluent_kafka import Consumer, ConsumerGroupType, KafkaError, KafkaException
 from pymongo.write_concern import WriteConcern
 
 from saferetry import App
@@ -306,7 +306,13 @@ def refuse_commits(monkeypatch, *, after=0):
     class Refused(Consumer):
         accepted = after
 
+        def __init__(self, settings):
+            super().__init__(settings)
+            self.has_members = settings["group.id"] != "saferetry-probe"
+
         def commit(self, **arguments):
+            if not self.has_members:
+                return super().commit(**arguments)
             if Refused.accepted:
                 Refused.accepted -= 1
                 return super().commit(**arguments)
@@ -316,7 +322,7 @@ def refuse_commits(monkeypatch, *, after=0):
     monkeypatch.setattr("saferetry._consumer.admin.seek.ask_patiently", lambda request: request())
 
 
-@pytest.mark.parametrize(("stored", "has_worker"), [(3, True), (6, False), (9, False)])
+@pytest.mark.parametrize(("stored", "has_worker"), [(3, True), (6, False), (6, True)])
 def test_rewind_that_a_foreign_offset_would_undo_changes_nothing(
     mock_shop, mongod, monkeypatch, stored, has_worker
 ):
@@ -348,8 +354,35 @@ def test_refused_commit_is_no_error_if_a_worker_will_start_at_the_target(
     store_mock_offset(mock_shop, 6)
     commit_offset(mock_shop, committed, metadata)
     refuse_commits(monkeypatch)
-    assert seek(mock_shop, mongod, "--from", "2", "--partition", "0", "--yes").exit_code == 0
+    result = seek(mock_shop, mongod, "--from", "2", "--partition", "0", "--yes")
+    assert result.exit_code == 0
+    assert "a plain consumer in the group would undo the move" in text_of(result)
     assert mock_shop.stored_offsets == {0: 2}
+
+
+@pytest.mark.parametrize(
+    ("stored", "metadata", "is_named"),
+    [(None, OUR_METADATA, True), (None, TOOL_METADATA, False), (6, OUR_METADATA, False)],
+)
+def test_database_that_lacks_the_apps_offsets_is_named_before_the_question(
+    mock_shop, mongod, stored, metadata, is_named
+):
+    if stored:
+        store_mock_offset(mock_shop, stored)
+    commit_offset(mock_shop, 6, metadata)
+    output = text_of(seek(mock_shop, mongod, "--from", "0", answer="n\n"))
+    assert (f"The database {mock_shop.db.name!r} has no offset" in output) is is_named
+
+
+def test_rewind_beside_members_with_an_eager_strategy_changes_nothing(
+    mock_shop, mongod, monkeypatch
+):
+    store_mock_offset(mock_shop, 6)
+    group = mock.Mock(type=ConsumerGroupType.CLASSIC, partition_assignor="range", members=["one"])
+    monkeypatch.setattr("saferetry._kafka.cluster.Cluster.describe_group", lambda *_: group)
+    result = seek(mock_shop, mongod, "--from", "2", "--partition", "0", "--yes")
+    assert "nothing was changed" in str(result.exception)
+    assert mock_shop.stored_offsets == {0: 6}
 
 
 def test_plan_counts_from_a_later_foreign_offset(mock_shop, mongod):
@@ -361,9 +394,13 @@ def test_plan_counts_from_a_later_foreign_offset(mock_shop, mongod):
 
 
 @pytest.mark.apache_kafka
-def test_rewind_waits_for_the_end_of_a_plain_consumers_membership(shop, mongod, monkeypatch):
+@pytest.mark.parametrize("strategy", ["range", "cooperative-sticky"])
+def test_rewind_waits_for_the_end_of_a_plain_consumers_membership(
+    shop, mongod, monkeypatch, strategy
+):
     shop.produce(range(5))
-    with group_client(shop, **{"auto.offset.reset": "earliest"}) as plain:
+    settings = {"auto.offset.reset": "earliest", "partition.assignment.strategy": strategy}
+    with group_client(shop, **settings) as plain:
         plain.subscribe([shop.name])
         assert len(plain.consume(5, PATIENCE)) == 5
         plain.commit(asynchronous=False)
@@ -378,3 +415,27 @@ def test_rewind_waits_for_the_end_of_a_plain_consumers_membership(shop, mongod, 
     shop.add_insert_handler(app)
     shop.consume(app)
     assert shop.effects == [*"234"]
+
+
+@pytest.mark.apache_kafka
+@pytest.mark.parametrize(
+    ("settings", "target", "is_refused"),
+    [
+        ({"partition.assignment.strategy": "range"}, 2, True),
+        ({"partition.assignment.strategy": "range"}, 5, False),
+        ({"partition.assignment.strategy": "cooperative-sticky"}, 2, False),
+        ({"group.protocol": "consumer"}, 2, False),
+    ],
+)
+def test_only_a_rewind_beside_members_that_cannot_be_workers_is_refused(
+    shop, mongod, settings, target, is_refused
+):
+    shop.produce(range(5))
+    store_offset(shop, 4)
+    with group_client(shop, **{"enable.auto.commit": False, **settings}) as member:
+        member.subscribe([shop.name])
+        eventually(lambda: member.poll(0.1) or member.assignment())
+        result = seek(shop, mongod, "--from", str(target), "--yes")
+    assert "would undo the move" in text_of(result)
+    assert bool(result.exit_code) is is_refused
+    assert shop.stored_offsets == {0: 4 if is_refused else target}

@@ -25,7 +25,12 @@ from saferetry._cli.options import (
     load_kafka_config,
     parse_time,
 )
-from saferetry._cli.seek_plan import explain_seek, note_later_commits, note_other_clusters
+from saferetry._cli.seek_plan import (
+    explain_seek,
+    note_later_commits,
+    note_missing_offsets,
+    note_other_clusters,
+)
 from saferetry._consumer.offsets.store import offsets_collection, progress_of
 from saferetry._driver.types import AnyClient
 from saferetry._kafka.messages import offset_of
@@ -103,6 +108,7 @@ def seek(
         require(selected, f"{topic!r} has no partition {partition}")
         if is_new:
             output.note(f"{finding}.")
+        note_missing_offsets(known, app.database)
         for store in (each.store for each in selected):
             if store.refusal is not None:
                 output.note(f"{store.refusal.finding(str(store), store.next_offset)}.")
@@ -115,12 +121,18 @@ def seek(
         targets = seeking.resolve_targets(selected, where, settings)
         _print_positions(selected, targets)
         confirm(explain_seek(targets, app.registry), yes=yes)
-        moved = seeking.set_offsets(targets, app.name, settings)
+        outcome = seeking.set_offsets(targets, app.name, settings)
         for position, target in targets.items():
-            if position in moved:
+            if position in outcome.moved:
                 output.say(f"{position.store} now continues at offset {target}.")
             else:
                 output.say(f"{position.store} is unchanged: it has passed offset {target} by now.")
+        if outcome.commit_error:
+            output.note(
+                f"Kafka has not taken the new offsets ({outcome.commit_error}), as is usual while "
+                "the group has members. Workers commit them, but a plain consumer in the group "
+                "would undo the move. Only if there is one, stop it and repeat the command."
+            )
 
 
 def skip(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
@@ -37,6 +37,18 @@ def note_later_commits(positions: Iterable[Position]) -> None:
                 f"{position.start}. A worker that starts goes on from there, so the messages "
                 "before it may have been processed."
             )
+
+
+def note_missing_offsets(positions: Sequence[Position], database: str) -> None:
+    """Say if the app has consumed a topic, but this database knows none of its partitions."""
+    has_none = all(position.store.next_offset is None for position in positions)
+    if has_none and any(position.is_committed_own for position in positions):
+        store = positions[0].store
+        output.note(
+            f"The database {database!r} has no offset of {store.topic!r}, although Kafka shows "
+            f"that {store.app!r} has consumed it. Unless the offsets were lost, check the URI: a "
+            "seek has no effect on workers that use another database."
+        )
 
 
 def explain_seek(targets: Mapping[Position, int], registry: Registry | None) -> str:

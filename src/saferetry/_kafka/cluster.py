@@ -31,6 +31,7 @@ from saferetry._kafka.topic_ids import share_topic_ids
 from saferetry.errors import ConfigurationError, SafeRetryError
 
 if TYPE_CHECKING:
+    from confluent_kafka.admin._group import ConsumerGroupDescription
     from confluent_kafka.admin._topic import TopicDescription
 
 T = TypeVar("T")
@@ -109,6 +110,19 @@ class Cluster:
             raise self._disconnect_after(exc) from exc
         self._connection_errors.clear()
         return ClusterInfo(self._cluster_id, topics)
+
+    def describe_group(self, group: str) -> ConsumerGroupDescription:
+        """Ask about a consumer group. It raises like `describe`.
+
+        A worker must not use it: a group call can abort the process while a broker restarts.
+        """
+        if self._admin is None:
+            self._admin = self._connect()
+        try:
+            futures = self._admin.describe_consumer_groups([group], request_timeout=REQUEST_TIMEOUT)
+            return cast("ConsumerGroupDescription", _wait_for(self._admin, futures[group]))
+        except KafkaException as exc:
+            raise self._disconnect_after(exc) from exc
 
     def log_in(self, timeout: float) -> None:
         """Make a request that needs no ACL, to any broker. It raises like `describe`."""

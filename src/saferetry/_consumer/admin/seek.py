@@ -8,15 +8,15 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
 
-from confluent_kafka import Consumer, KafkaException, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 
 from saferetry._base import clock
 from saferetry._base.steps import Steps
 from saferetry._base.validation import require
+from saferetry._consumer.admin.group import Members, drops_metadata, members_of
 from saferetry._consumer.admin.reading import ask_patiently, read_partition
-from saferetry._consumer.offsets.assignment import is_foreign, tagged_offset
+from saferetry._consumer.offsets.assignment import is_foreign, is_own, tagged_offset
 from saferetry._consumer.offsets.choice import is_from_cluster
-from saferetry._consumer.offsets.presence import is_running
 from saferetry._consumer.offsets.store import Document, OffsetStore, offsets_collection, progress_of
 from saferetry._consumer.offsets.topic_offsets import TopicOffsets
 from saferetry._driver.types import AnyClient, AnyCollection
@@ -44,9 +44,9 @@ class Position:
         end: The offset that the next produced message will get.
         committed: The consumer group's offset in Kafka, if it has one.
         run_steps: Runs the store's operations.
-        collection: The offsets collection.
         elsewhere: The partition's offsets on other clusters.
         is_committed_foreign: Whether `committed` is from a tool or another kind of consumer.
+        is_committed_own: Whether it is from saferetry, and not for a former topic of this name.
     """
 
     store: OffsetStore
@@ -55,9 +55,9 @@ class Position:
     end: int
     committed: int | None
     run_steps: StepRunner
-    collection: AnyCollection = field(compare=False)
     elsewhere: Sequence[Document] = field(default=(), compare=False)
     is_committed_foreign: bool = False
+    is_committed_own: bool = False
 
     @property
     def next(self) -> int | None:
@@ -101,6 +101,19 @@ class Position:
         return offset
 
 
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """What `set_offsets` has done.
+
+    Attributes:
+        moved: The positions that were set.
+        commit_error: The name of the error with which Kafka has refused their new offsets, if so.
+    """
+
+    moved: set[Position]
+    commit_error: str | None = None
+
+
 def positions(
     client: AnyClient, database: str, app: str, topic: str, kafka: Mapping[str, object]
 ) -> Iterator[Position]:
@@ -135,9 +148,9 @@ def positions(
                 end,
                 committed_offset,
                 run_steps,
-                collection,
                 elsewhere,
                 is_committed_foreign=is_foreign(committed, store),
+                is_committed_own=is_own(committed, store),
             )
     except KafkaException as exc:
         raise SafeRetryError(f"Kafka: {exc.args[0].str()}") from exc
@@ -221,10 +234,8 @@ def _true_end(position: Position, kafka: Mapping[str, object]) -> int:
     return end
 
 
-def set_offsets(
-    targets: Mapping[Position, int], app: str, kafka: Mapping[str, object]
-) -> set[Position]:
-    """Set an app's stored offsets, commit them to Kafka, and return the positions that were set.
+def set_offsets(targets: Mapping[Position, int], app: str, kafka: Mapping[str, object]) -> Outcome:
+    """Set an app's stored offsets, and commit them to Kafka.
 
     A move that was planned forward never goes back. A running consumer may have passed its target
     in the meantime, and would then process messages twice.
@@ -234,11 +245,23 @@ def set_offsets(
     which then commits for itself.
 
     Raises:
-        SafeRetryError: Kafka keeps an offset that would undo the move.
+        SafeRetryError: Kafka keeps an offset that would undo the move, or the group consists of
+            plain consumers, whose next commit would undo a rewind.
     """
+    members = members_of(app, kafka)
+    is_rewind = any(target < (position.start or 0) for position, target in targets.items())
+    if members.foreign_strategy and is_rewind:
+        raise SafeRetryError(
+            f"nothing was changed: the members of the group {app!r} use the assignment strategy "
+            f"{members.foreign_strategy!r}, so they are not saferetry's workers, and their next "
+            f"commit would undo the move. {_REMEDY_FOR_REFUSAL}"
+        )
+
     with closing(clients.offsets_client(kafka, app)) as consumer:
         try:
-            contested = ask_patiently(partial(_check_replaceable, consumer, targets))
+            contested = ask_patiently(
+                partial(_check_replaceable, consumer, targets, members, kafka)
+            )
         except KafkaException as exc:
             raise SafeRetryError(
                 f"nothing was changed: Kafka does not let this command set the offsets of the "
@@ -258,11 +281,19 @@ def set_offsets(
                     f"({exc.args[0].name()}), so a worker would follow the group's later offset "
                     f"of {', '.join(at_risk)}. {_REMEDY_FOR_REFUSAL} for those partitions"
                 ) from exc
-    return moved
+            return Outcome(moved, exc.args[0].name())
+    return Outcome(moved)
 
 
-def _check_replaceable(consumer: Consumer, targets: Mapping[Position, int]) -> set[Position]:
+def _check_replaceable(
+    consumer: Consumer,
+    targets: Mapping[Position, int],
+    members: Members,
+    kafka: Mapping[str, object],
+) -> set[Position]:
     """Return the positions whose foreign offset in Kafka lies beyond their target.
+
+    If the broker stores no metadata, a worker's own offsets look foreign, and it follows none.
 
     Raises:
         KafkaException: Those offsets are unknown, or Kafka refuses to have them committed again.
@@ -273,24 +304,19 @@ def _check_replaceable(consumer: Consumer, targets: Mapping[Position, int]) -> s
     contested = {}
     for committed in _checked(consumer.committed(list(by_partition), timeout=REQUEST_TIMEOUT)):
         position = by_partition[committed]
-        is_later = committed.offset > targets[position] and is_foreign(committed, position.store)
-        if is_later and not position.run_steps(_has_lost_its_tag(committed, position)):
+        if committed.offset > targets[position] and is_foreign(committed, position.store):
             contested[position] = committed
-    if contested:
-        _checked(consumer.commit(offsets=list(contested.values()), asynchronous=False))
+    commits = list(contested.values())
+    try:
+        if commits:
+            _checked(consumer.commit(offsets=commits, asynchronous=False))
+    except KafkaException as exc:
+        # The probe leaves a group behind. Only Tansu needs it, which has members but lists none.
+        has_members = exc.args[0].code() == KafkaError.UNKNOWN_MEMBER_ID
+        if has_members and not members.are_listed and drops_metadata(commits[0], kafka):
+            return set()
+        raise
     return set(contested)
-
-
-def _has_lost_its_tag(committed: TopicPartition, position: Position) -> Steps[bool]:
-    """Return whether an offset is a running worker's, on a broker that stores no metadata.
-
-    On any other broker, that worker would have tagged it.
-    """
-    if committed.metadata or not (yield from is_running(position.collection, position.store.app)):
-        return False
-    yield from position.topic_offsets.load()
-    stored = position.topic_offsets.peek(committed.partition).next_offset
-    return stored is not None and committed.offset <= stored
 
 
 def _store_offsets(targets: Mapping[Position, int]) -> set[Position]:

@@ -40,6 +40,11 @@ def is_foreign(committed: TopicPartition, store: OffsetStore) -> bool:
     return _is_usable(committed, store) and not _is_ours(committed, store)
 
 
+def is_own(committed: TopicPartition, store: OffsetStore) -> bool:
+    """Return whether saferetry has committed the group's offset, for this very topic."""
+    return _is_usable(committed, store) and _is_ours(committed, store)
+
+
 class StartResolver:
     """Gives assigned partitions their stored offsets, in a few requests for all of them.
 
