@@ -11,7 +11,7 @@ from saferetry._consumer.offsets.store import OffsetMovedError, OffsetStore, off
 from tests.support.driving import done
 from tests.support.service import sync_only
 
-PAGE = (Path(__file__).parents[2] / "docs/operations.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/sharded-clusters.md").read_text(encoding="utf-8")
 
 
 def shard_as_documented(database, *, has_documents=False):
