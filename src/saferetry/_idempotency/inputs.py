@@ -10,8 +10,9 @@ Containers and records, such as dataclasses, hold a call's data. Any other objec
 whose iterators, pipes and sockets serve all its calls, so it is searched only for files and
 streams. If it holds a lock, other threads use it too, and it is not searched at all.
 
-An argument's files belong to the call. Those of the current HTTP request may have nothing to do
-with it, and another thread may be reading them, so they count only once the handler uses them.
+An argument's files belong to the call. A file of the current HTTP request may have nothing to do
+with it, so that is left alone if somebody has begun to read it. Who reads a file cannot be found
+out by replacing its methods: loops and cached methods bypass those, and copies inherit them.
 """
 
 from __future__ import annotations
@@ -44,7 +45,6 @@ from typing import Any, NamedTuple, NoReturn
 from saferetry._driver.binding import AmbientTransaction, current_transaction
 from saferetry._identity.messages import is_consumer
 from saferetry._transaction.base import Transaction
-from saferetry._transaction.context import active_scopes
 from saferetry._values.models import is_instance
 from saferetry._values.objects import CONTAINERS, dict_of, items_of, native_base_of, slots_of
 from saferetry._values.serialization import SCALAR_TYPES
@@ -112,7 +112,6 @@ class Inputs:
         self.not_to_copy: dict[int, object] = {}
         self._origin = origin
         self._transaction: AmbientTransaction | None = None
-        self._scopes = frozenset[object]()
         # The other dicts and sets are by `id` too. These describe the running attempt.
         self._roots: dict[int, object] = {}
         self._starts: dict[int, _Start] = {}
@@ -144,7 +143,6 @@ class Inputs:
             TransactionUsageError: an earlier attempt has used one of their iterators.
         """
         self._transaction = current_transaction.get()
-        self._scopes = active_scopes.get()
         passed = _search(self._new_roots(arguments))
         implied = (each._replace(is_passed=False) for each in _search(self._new_roots(requests)))
         for found in itertools.chain(passed, implied):
@@ -156,11 +154,9 @@ class Inputs:
                 self._adapt(value)
             elif self._is_spent(value):
                 if _can_intercept(found):
-                    self._block(found)
+                    self._block(value)
                 elif needs_iterators:
                     self._refuse(value)
-            elif not found.is_passed and _is_seekable(value):
-                self._start_at_first_use(found)
             else:
                 self._start(found)
         if self._starts:
@@ -197,10 +193,6 @@ class Inputs:
         self._roots |= new
         return list(new.values())
 
-    def _is_running_here(self) -> bool:
-        """Return whether the caller is the attempt, or a task or thread with its context."""
-        return self._scopes <= active_scopes.get()
-
     def _start(self, found: _Found) -> None:
         source = found.value
         if not _is_input(found):
@@ -208,22 +200,6 @@ class Inputs:
         self._starts[id(source)] = _Start(found, _position_of(source), _progress(source))
         if any(type(part) is _CALLING_ITERATOR for part in _parts_of(source)):
             self.not_to_copy[id(source)] = source
-
-    def _start_at_first_use(self, found: _Found) -> None:
-        undo = self._blocks.enter_context(ExitStack())
-
-        def noting(method: Callable[..., object]) -> Callable[..., object]:
-            def use(*args: object, **kwargs: object) -> object:
-                if self._is_running_here() and id(found.value) not in self._starts:
-                    undo.close()
-                    self._start(found)
-                return method(*args, **kwargs)
-
-            return use
-
-        file = _innermost(found.value)
-        names = [name for name in (*_READS, "seek", "close") if hasattr(type(file), name)]
-        _override(file, {name: noting(getattr(file, name)) for name in names}, undo)
 
     def _forget_attempt(self) -> None:
         _in_flight.discard(self)
@@ -264,31 +240,26 @@ class Inputs:
             transaction.lifecycle.doom(error, retry=False)  # even if the handler catches it
         raise error
 
-    def _block(self, found: _Found) -> None:
+    def _block(self, stream: Any) -> None:
         """Refuse the attempt's reading of a spent stream, unless it first seeks by itself."""
         undo = self._blocks.enter_context(ExitStack())
-        stream = found.value
         is_closed = _is_closed(stream)
         # A loop over a built-in text file calls none of its methods, but those of its buffer.
         target = stream.buffer if isinstance(stream, io.TextIOWrapper) and not is_closed else stream
 
-        def guarded(name: str) -> Callable[..., object]:
-            method = getattr(target, name)
+        def refuse(*_args: object, **_kwargs: object) -> NoReturn:
+            self._refuse(stream)
 
-            def use(*args: object, **kwargs: object) -> object:
-                if not (found.is_passed or self._is_running_here()):
-                    return method(*args, **kwargs)
-                if name != "seek" or is_closed:
-                    self._refuse(stream)
-                position = method(*args, **kwargs)
-                undo.close()
-                return position
+        def seek(*args: object, **kwargs: object) -> object:
+            position = real_seek(*args, **kwargs)
+            undo.close()
+            return position
 
-            return use
-
+        real_seek: Any = getattr(target, "seek", None)
         kind = type(target)
-        names = _USES if is_closed else (*_READS, "seek")
-        methods = {name: guarded(name) for name in names if callable(getattr(kind, name, None))}
+        methods: dict[str, Callable[..., object]] = {"seek": seek}
+        methods |= dict.fromkeys(_USES if is_closed else _READS, refuse)
+        methods = {name: each for name, each in methods.items() if hasattr(kind, name)}
         try:  # Python looks for special methods in the class alone
             members = {name: staticmethod(each) for name, each in methods.items()}
             target.__class__ = type(kind.__name__, (kind,), {"__slots__": (), **members})
@@ -395,7 +366,9 @@ def _role_of(value: object) -> _Role:
     role = _role_of_class(kind)
     # An async wrapper, such as that of aiofiles, is rewound through its file.
     is_wrapper = role is _Role.ITERATOR and hasattr(kind, "readlines")
-    return _Role.OTHER if is_wrapper and any(map(_is_file, _attributes_of(value))) else role
+    if is_wrapper and any(_is_file(_innermost(each)) for each in _attributes_of(value)):
+        return _Role.OTHER
+    return role
 
 
 @lru_cache(maxsize=1024)
@@ -465,6 +438,8 @@ def _is_input(found: _Found) -> bool:
         return False
     if _is_built_in(source) and not (found.is_data or _is_seekable(source)):
         return False  # a pipe or a socket
+    if not found.is_passed and _is_seekable(source) and _position_of(source) != 0:
+        return False  # the view, or a thread of its own, is reading it
     with suppress(Exception):  # a stream need not have these methods
         if source.writable():
             return source.readable() and _is_seekable(source) and not _is_at_end(source)

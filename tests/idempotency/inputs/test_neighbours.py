@@ -1,6 +1,7 @@
 """What is no input goes through a rerun untouched, and input is usable again after the call."""
 
 import asyncio
+import copy
 import csv
 import gc
 import io
@@ -10,6 +11,8 @@ import queue
 import socket
 import threading
 import uuid
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from contextvars import Context
 from dataclasses import dataclass
 from tempfile import SpooledTemporaryFile
@@ -246,8 +249,7 @@ def test_a_view_reads_its_request_again(app, client):
     assert uploads == [SMALL, SMALL]
 
 
-@pytest.mark.parametrize("as_form", [True, False])
-def test_another_thread_reads_the_request_undisturbed(run_twice, as_form):
+def test_another_thread_goes_on_reading_an_upload_undisturbed(run_twice):
     chunks = []
 
     def let_it_read(_):
@@ -257,8 +259,9 @@ def test_another_thread_reads_the_request_undisturbed(run_twice, as_form):
         thread.start()
         thread.join()
 
-    with FLASK_APP.request_context(environ_of(SMALL, as_form=as_form)):
-        file = flask.request.files["file"] if as_form else flask.request.stream
+    with FLASK_APP.request_context(environ_of(SMALL, as_form=True)):
+        file = flask.request.files["file"]
+        let_it_read(None)
         run_twice(None, let_it_read)
         chunks.append(file.read())
 
@@ -288,6 +291,34 @@ def test_a_request_that_is_read_outside_the_transaction_is_rewound(run_twice):
     with FLASK_APP.request_context(environ_of(SMALL, as_form=True)):
         assert flask.request.files
         assert run_twice(None, read) == [SMALL, SMALL]
+
+
+def test_a_nested_call_and_a_copy_leave_the_upload_as_it_is(app, run_twice):
+    @app.once(key="key", same=())
+    def attach(key, upload):
+        pass
+
+    def read(_):
+        upload = flask.request.files["file"]
+        attach("a", upload)
+        gc.collect()
+        return copy.deepcopy(upload.stream).read() + upload.read()
+
+    with FLASK_APP.request_context(environ_of(SMALL, as_form=True)):
+        assert flask.request.files
+        assert run_twice(None, read) == [SMALL * 2] * 2
+
+
+@pytest.mark.parametrize("as_form", [True, False])
+def test_a_thread_without_the_handlers_context_does_not_read_emptied_input(run_twice, as_form):
+    def read(_):
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(Context().run, file.read).result()
+
+    with FLASK_APP.request_context(environ_of(SMALL, as_form=as_form)):
+        file = flask.request.files["file"] if as_form else flask.request.stream
+        with nullcontext() if as_form else pytest.raises(TransactionUsageError):
+            assert run_twice(None, read) == [SMALL, SMALL]
 
 
 def test_a_nested_call_in_a_rerun_uses_the_cached_body(app, run_twice):
