@@ -87,9 +87,9 @@ def may_have_been_applied(error: BaseException) -> bool:
 
     Everything else is True. That includes a write that the server has rejected, a `db.command` or
     `$merge` that was sent, a commit, `with_transaction`, a cursor's later fetches, any call of
-    GridFS, `RetryRefusedError`, the timeout of a repeat that has waited for an earlier write, and
-    any error that did not come from a saferetry client. An error that leaves a handler is True too,
-    but a handler is always safe to call again.
+    GridFS, Beanie, mongoengine or ODMantic, `RetryRefusedError`, the timeout of a repeat that has
+    waited for an earlier write, and any error that did not come from a saferetry client. An error
+    that leaves a handler is True too, but a handler is always safe to call again.
 
     Raises:
         TypeError: the argument is not an exception.

@@ -5,8 +5,10 @@ import io
 import pickle
 from contextlib import suppress
 from functools import partial
+from typing import ClassVar
 
 import gridfs
+import mongoengine
 import pymongo
 import pytest
 from pymongo import InsertOne, WriteConcern
@@ -272,6 +274,26 @@ async def test_download_of_gridfs_has_no_proof(store, database_name):
     bucket = bucket_class(database_with_outage(store, database_name, after="find"))
     download = partial(bucket.download_to_stream, file_id, io.BytesIO())
     assert may_have_been_applied(await error_of(download))
+
+
+@sync_only
+async def test_write_that_an_odm_reads_back_may_have_been_applied(store, database_name):
+    class Visit(mongoengine.Document):
+        meta: ClassVar = {"db_alias": database_name, "auto_create_index": False}
+
+    client = database_with_outage(store, database_name, after="insert").client
+    mongoengine.connect(
+        database_name,
+        alias=database_name,
+        mongo_client_class=lambda **_: client,
+        uuidRepresentation="standard",
+    )
+    try:
+        error = await error_of(partial(Visit.objects.insert, Visit()))
+    finally:
+        mongoengine.disconnect(database_name)
+    assert store.admin[database_name].visit.count_documents({}) == 1
+    assert may_have_been_applied(error)
 
 
 async def test_cause_of_an_applied_writes_error_has_no_proof(store, absent, database_name):

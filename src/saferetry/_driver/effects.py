@@ -18,6 +18,8 @@ from saferetry._base.proof import record_outcome
 from saferetry._base.steps import Steps, T
 from saferetry._driver.operation import TRANSACTION_ENDS, Operation
 
+_COMPOUND_PACKAGES = ("gridfs.", "beanie.", "mongoengine.", "odmantic.")
+
 
 def has_changed_nothing(operation: Operation) -> bool:
     """Return whether there is proof for the call that is running this operation right now."""
@@ -50,12 +52,12 @@ def select_for_unacknowledged_bulk(select: Callable[[], Any]) -> Steps[Any]:
 
 
 def _is_compound_call(frame: FrameType) -> bool:
-    """Return whether a frame is of a call of the driver that has effects between its operations.
+    """Return whether a frame is of a library's call that has effects between its operations.
 
-    These are the creation and the drop of an encrypted collection, and the calls of GridFS. Even
-    when those fail in a read, they may have consumed a source or filled a part of a destination.
+    These are the creation and the drop of an encrypted collection, and the calls of GridFS and of
+    ODMs. Even when those fail in a read, they may have written, or have consumed a source.
     """
     module = str(frame.f_globals.get("__name__"))
-    if module.startswith("gridfs."):
+    if module.startswith(_COMPOUND_PACKAGES):
         return True
     return module.startswith("pymongo.") and bool(frame.f_locals.get("encrypted_fields"))
