@@ -1,14 +1,20 @@
 """The guard against repeated writes, while it remembers many failures at once."""
 
+import asyncio
+import os
 import time
 
 import pytest
-from pymongo import UpdateOne
+from bson.codec_options import TypeRegistry
+from pymongo import InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError
 
+import saferetry
 from saferetry._retry.guard import write_comparison
 from saferetry.errors import RetryRefusedError
+from tests.support import random_name
 from tests.support.driving import done
+from tests.support.service import sync_only
 
 
 def increments(amount, last=1, **fields):
@@ -56,3 +62,38 @@ async def test_time_that_is_near_only_another_failure_does_not_hide_the_repetiti
         await fail(orders, requests)
     with pytest.raises(RetryRefusedError):
         await done(orders.bulk_write(writes[repeated]))
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning", "ignore:.*fork:UserWarning")
+def test_forked_process_is_refused_its_own_failure_and_an_inherited_one(mongod):
+    def fail_after_insert(orders, owner):
+        requests = [InsertOne({"owner": owner}), *increments(1)]
+        with pytest.raises(BulkWriteError):
+            orders.bulk_write(requests)
+        return requests
+
+    with saferetry.MongoClient(mongod.uri) as client:
+        orders = client.shop[random_name("c")]
+        orders.insert_many([{"_id": 0}, {"_id": 1, "n": "text"}])
+        inherited = fail_after_insert(orders, "parent")
+        if not (child := os.fork()):
+            status = 1
+            try:
+                fail_after_insert(orders, "child")
+                for requests in ([InsertOne({"owner": "child"}), *increments(1)], inherited):
+                    with pytest.raises(RetryRefusedError):
+                        orders.bulk_write(requests)
+                status = 0
+            finally:
+                os._exit(status)
+        assert os.waitpid(child, 0)[1] == 0
+        assert orders.find_one({"_id": 0})["n"] == 2
+
+
+@sync_only
+async def test_failures_of_other_threads_do_not_use_up_an_iterator(store, orders):
+    for amount in range(2):
+        await asyncio.to_thread(asyncio.run, fail(orders, increments(amount)))
+    encoding = store.orders(type_registry=TypeRegistry(fallback_encoder=list))
+    encoding.bulk_write(increments(2, last=2, tags=iter("ab")))
+    assert store.direct.find_one({"_id": 0})["tags"] == ["a", "b"]

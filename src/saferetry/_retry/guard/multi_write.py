@@ -159,7 +159,12 @@ class MultiWrite:
             return
         operation = self._operation
         namespaces = operation.namespaces
-        failures = [failed for failed in _recent_failures() if failed.namespaces == namespaces]
+        # Comparing encodes the write, which can use up an iterator that a fallback encoder reads.
+        failures = [
+            failed
+            for failed in _recent_failures()
+            if failed.namespaces == namespaces and not failed.deletes and failed.caller.is_current
+        ]
         if not failures:
             return
         suspects = FailedStatements.sift(
@@ -168,8 +173,6 @@ class MultiWrite:
         for failed in failures:
             if (
                 failed.statements in suspects
-                and not failed.deletes
-                and failed.caller.is_current
                 and failed.statements.are_repeated_by(
                     self._writes, self._let, operation.codec_options
                 )

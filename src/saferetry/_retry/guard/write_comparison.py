@@ -112,8 +112,12 @@ class FailedStatements:
 
         That is made for a period which covers those of all failures. It equals the one that a
         failure would make itself, unless it has a time from outside that failure's own period.
+        Failures from before a fork are not sifted, because they take other `_id`s for their own.
         """
         suspects = {each for each in failures if len(each._originals) == len(writes)}
+        sample = ObjectId()
+        inherited = {each for each in suspects if not _is_own(each._latest_id, sample)}
+        suspects -= inherited
         for index, write in enumerate(writes[:_SIFTED_STATEMENTS]):
             if len(suspects) <= 1:
                 break
@@ -129,7 +133,7 @@ class FailedStatements:
                 or first < each._earliest
                 or last > each._latest
             }
-        return suspects
+        return suspects | inherited
 
     def are_repeated_by(
         self, writes: Sequence[WriteOperation], let: Document | None, codec: CodecOptions[Any]
