@@ -1,11 +1,14 @@
 """The stated limits: what is within them works, and what is not is refused clearly."""
 
+import datetime as dt
 import tracemalloc
 from dataclasses import dataclass
 from decimal import Decimal
+from enum import StrEnum
 
 import pytest
 
+from saferetry._identity.details import ArgumentDetails
 from saferetry.errors import ConfigurationError
 from tests.support.driving import done
 from tests.support.service import sync_only
@@ -80,6 +83,34 @@ async def test_memory_for_an_argument_does_not_grow_with_its_depth(handle):
     assert peak_for(190) < 2 * peak_for(1)
 
 
+def test_rows_without_details_keep_no_memory():
+    rows = [(dt.datetime(2020, 1, 1, tzinfo=dt.UTC), [0.5, 1.5])] * 5_000
+    details = ArgumentDetails(normal=True)
+    tracemalloc.start()
+    try:
+        details.add(("rows",), rows)
+        kept, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert kept < MIB / 2
+
+
+class Priority(StrEnum):
+    LOW = "low"
+    HIGH = "high"
+
+    def __lt__(self, other):
+        return list(Priority).index(self) < list(Priority).index(other)
+
+
+@sync_only
+@pytest.mark.parametrize("other", [[1], {"n": 1}])
+async def test_keys_may_mix_text_and_an_enum_with_its_own_order(service, handle, other):
+    for _ in range(2):
+        handle("k", {"total": other, Priority.HIGH: other, Priority.LOW: Decimal(2)})
+    assert service.runs == 1
+
+
 @sync_only
 @pytest.mark.parametrize("argument", ["secret\ud800", {"secret\ud800": 1}])
 async def test_argument_with_a_lone_surrogate_is_told_so(handle, argument):
@@ -114,6 +145,22 @@ async def test_model_with_a_lone_surrogate_is_told_so(service):
 
     with pytest.raises(ConfigurationError, match=r"result.* contains a lone surrogate"):
         handle("k")
+
+
+@dataclass
+class Box:
+    content: object
+
+
+@sync_only
+async def test_storable_integer_is_not_blamed_for_an_unstorable_object(service):
+    @service.once()
+    async def handle(key, content) -> dict[str, int | Box]:
+        return {"n": 2**70, "box": Box(content or object())}
+
+    assert handle("storable", "text")["n"] == 2**70
+    with pytest.raises(ConfigurationError, match="object has no stored form"):
+        handle("unstorable", None)
 
 
 @sync_only

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import datetime as dt
-import functools
 import hashlib
 import json
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from decimal import Decimal
 from enum import Enum
 from itertools import chain
@@ -50,60 +49,54 @@ class ArgumentDetails:
         self.has_normal_form = False
         self._normal = normal
         self._root = Place()
-        self._path: list[str] = []  # of the value that is being added
         self._is_empty = True  # whether nothing has been found but mappings without an `_id`
 
     def add(self, path: Path, value: object) -> None:
         """Add what the canonical BSON of a value leaves out."""
-        if type(value) not in SCALAR_TYPES:
-            self._add(self._begin_at(path), value)
+        if type(value) not in _WITHOUT_DETAILS:
+            self._add(self._root, path, value)
 
     def add_whole(self, path: Path, value: object) -> None:
         """Add a value that version 1 leaves out entirely."""
-        self._add_whole(self._begin_at(path), value)
+        encoded = encode(path[0], value, normal=self._normal)
+        self._describe(self._root.at(path), hashlib.sha256(encoded).hexdigest())
+        self.add(path, value)
 
-    def _begin_at(self, path: Path) -> Place:
-        self._path = list(path)
-        return functools.reduce(Place.child, path, self._root)
-
-    def _add_item(self, place: Place, key: str, item: object, *, whole: bool = False) -> None:
-        self._path.append(key)
-        if whole:
-            self._add_whole(place.child(key), item)
-        else:
-            self._add(place.child(key), item)
-        self._path.pop()
-
-    def _add(self, place: Place, value: Any) -> None:
+    def _add(self, above: Place, path: Path, value: Any) -> None:
+        """Add a value, given any place on its path. It gets its own only to record something."""
         kind: type = type(value)
-        if kind in _WITHOUT_DETAILS:
-            return
         if kind is dict:
-            self._add_mapping(place, value)
+            self._add_mapping(above.at(path), path, value)
         elif kind is Decimal:
-            self._add_beyond_bson(place, value)
+            self._add_beyond_bson(above, path, value)
         elif is_mere_model_class(kind):
+            place = above.at(path)
             self._note_model(value)
             self._describe(place, kind_of_model(value))
-            self._add_mapping(place, content_of(value, normal=self._normal))
+            self._add_mapping(place, path, content_of(value, normal=self._normal))
         elif kind is not list and isinstance(value, Mapping):
-            self._add_mapping(place, without_struct(value))
+            self._add_mapping(above.at(path), path, without_struct(value))
         elif isinstance(value, (list, tuple)):
-            self._add_sequence(place, value)
+            for index, item in enumerate(value):
+                if type(item) not in _WITHOUT_DETAILS:
+                    self._add(above, (*path, str(index)), item)
         elif isinstance(value, Enum):
             if value != value.value:  # an `IntEnum` or `StrEnum` equals its value
-                self._describe(place, f"enum {type(value).__name__}")
-            self._add(place, value.value)
+                self._describe(above.at(path), f"enum {type(value).__name__}")
+            self.add(path, value.value)
         elif isinstance(value, dt.datetime):
             if value.microsecond % 1000:
-                place.microseconds = [*(place.microseconds or ()), str(value.microsecond)]
-                self._is_empty = False
+                self._note_microseconds(above.at(path), value)
         else:
-            self._add_beyond_bson(place, value)
+            self._add_beyond_bson(above, path, value)
 
     def _note_model(self, model: object) -> None:
         self.models.append(model)
         self.has_normal_form = True
+
+    def _note_microseconds(self, place: Place, time: dt.datetime) -> None:
+        place.microseconds = [*(place.microseconds or ()), str(time.microsecond)]
+        self._is_empty = False
 
     def _describe(self, place: Place, description: str) -> None:
         if place.values is None:
@@ -111,67 +104,58 @@ class ArgumentDetails:
         place.values.append(description)
         self._is_empty = False
 
-    def _add_beyond_bson(self, place: Place, value: object) -> None:
+    def _add_beyond_bson(self, above: Place, path: Path, value: object) -> None:
         if isinstance(value, Decimal):
             self.has_normal_form = True
             if not self._normal:
-                self._describe(place, "not text")
+                self._describe(above.at(path), "not text")
         elif isinstance(value, dt.date) or namespace_of(value) is not None:
-            self._describe(place, "not text")
+            self._describe(above.at(path), "not text")
         elif reduced := reduce(value, normal=self._normal):
             if is_model(value):
                 self._note_model(value)
-            self._describe(place, reduced.kind)
-            self._add(place, reduced.content)
+            self._describe(above.at(path), reduced.kind)
+            self.add(path, reduced.content)
         elif isinstance(value, set | frozenset):
             for member in value:
-                self._add_member(place, member)
+                self._add_member(above.at(path), path, member)
 
-    def _add_member(self, place: Place, member: object) -> None:
+    def _add_member(self, place: Place, path: Path, member: object) -> None:
         """Add a value that has no position, and so shares its path with others."""
         details = ArgumentDetails(normal=self._normal)
-        details.add_whole(tuple(self._path), member)
+        details.add_whole(path, member)
         self.has_normal_form |= details.has_normal_form
         self._describe(place, json.dumps(details.as_document()))
 
-    def _add_whole(self, place: Place, value: object) -> None:
-        encoded = encode(self._path[0], value, normal=self._normal)
-        self._describe(place, hashlib.sha256(encoded).hexdigest())
-        self._add(place, value)
-
-    def _add_sequence(self, place: Place, items: Iterable[object]) -> None:
-        for index, item in enumerate(items):
-            if type(item) not in _WITHOUT_DETAILS:
-                self._add_item(place, str(index), item)
-
-    def _add_mapping(self, place: Place, mapping: Mapping[Any, Any]) -> None:
+    def _add_mapping(self, place: Place, path: Path, mapping: Mapping[Any, Any]) -> None:
         document_id = mapping.get("_id")
         place.document_id = ""
         if document_id is not None and isinstance(document_id, ObjectId):
             place.document_id = str(document_id)
             self._is_empty = False
         if type(mapping) is not dict:
-            self._add_repeated_fields(place, mapping)
+            self._add_repeated_fields(path, mapping)
         for key, item in mapping.items():
             if isinstance(key, str):
                 if type(item) not in _WITHOUT_DETAILS:
-                    self._add_item(place, key, item)
+                    self._add(place, (*path, key), item)
             elif str(key) in mapping:  # version 1 keeps only one of the two
-                self._add_item(place, f"\0{key}", [item, mapping[str(key)]], whole=True)
+                self.add_whole((*path, f"\0{key}"), [item, mapping[str(key)]])
             else:
-                self._describe(place.child(str(key)), "key is not text")
-                self._add_item(place, str(key), item)
+                item_path = (*path, str(key))
+                self._describe(place.at(item_path), "key is not text")
+                self.add(item_path, item)
                 if is_model(key) or is_secret(key):  # its text may hide a part of it
                     with contextlib.suppress(ConfigurationError):
-                        self._add_member(place, [key, item])
+                        self._add_member(place, path, [key, item])
 
-    def _add_repeated_fields(self, place: Place, mapping: Mapping[Any, Any]) -> None:
+    def _add_repeated_fields(self, path: Path, mapping: Mapping[Any, Any]) -> None:
         """Add all values of a web framework's form or query, where indexing returns only one."""
         get_all = getattr(type(mapping), "getlist", None) or getattr(type(mapping), "getall", None)
         if get_all is not None:
             for key in set(mapping):
                 if len(values := get_all(mapping, key)) > 1:
-                    self._add_item(place, str(key), values, whole=True)
+                    self.add_whole((*path, str(key)), values)
 
     def as_document(self) -> dict[str, str]:
         """Return the form that is stored, which is empty for most calls."""

@@ -12,42 +12,59 @@ Path = tuple[str, ...]  # a parameter's name, followed by keys and indexes
 class Place:
     """What has been found at one path. There may be millions, so each part is None until needed.
 
+    Args:
+        depth: the length of its path.
+
     Attributes:
         values: descriptions of the values there.
         microseconds: those of the times there.
         document_id: for a mapping its `_id`, which is empty unless it is an ObjectId.
     """
 
-    __slots__ = ("_children", "document_id", "microseconds", "values")
+    __slots__ = ("_children", "_depth", "document_id", "microseconds", "values")
 
-    def __init__(self) -> None:
+    def __init__(self, depth: int = 0) -> None:
         self.values: list[str] | None = None
         self.microseconds: list[str] | None = None
         self.document_id: str | None = None
         self._children: dict[str, Place] | None = None
+        self._depth = depth
 
-    def child(self, key: str) -> Place:
-        """Return the place whose path is longer by this key."""
-        if self._children is None:
-            self._children = {}
-        return self._children.setdefault(key, Place())
+    def at(self, path: Path) -> Place:
+        """Return the place of a path that begins with this one's, and create it if necessary."""
+        place = self
+        for key in path[self._depth :]:
+            children = place._children
+            if children is None:
+                children = place._children = {}
+            if key not in children:
+                children[key] = Place(place._depth + 1)
+            place = children[key]
+        return place
 
     def descendants(self) -> Iterator[tuple[str, Place]]:
         """Yield the places below this one in the order of their paths.
 
         Each comes with its path as a JSON array, which lacks the closing bracket.
         """
-        pending = [("[", iter(sorted((self._children or {}).items())))]
+        pending = [("[", _in_order(self._children or {}))]
         while pending:
             prefix, siblings = pending[-1]
             for key, place in siblings:
                 path = prefix + as_json(key)
                 yield path, place
                 if place._children:
-                    pending.append((f"{path}, ", iter(sorted(place._children.items()))))
+                    pending.append((f"{path}, ", _in_order(place._children)))
                     break
             else:
                 pending.pop()
+
+
+def _in_order(children: dict[str, Place]) -> Iterator[tuple[str, Place]]:
+    try:
+        return iter(sorted(children.items()))
+    except Exception:  # noqa: BLE001 - an enum's own `__lt__` may accept only its members
+        return iter(sorted(children.items(), key=lambda child: (type(child[0]).__name__, child)))
 
 
 class PairHash:

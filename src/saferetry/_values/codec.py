@@ -117,7 +117,10 @@ class ValueCodec:
             plain = stored_form(_approximate(data_in(typed["json"]), client), client)
         except (MismatchError, *UNENCODABLE) as exc:
             refusal = refusal or _refusal_of(value, client) or exc
-            if problem := _explain_scalar(refusal) or _explain_scalar(exc):
+            # With a declared type, a huge integer would have been stored but for this error.
+            is_type_at_fault = isinstance(exc, UnusableTypeError) and not self._type.is_plain
+            problem = _explain_scalar(refusal) or _explain_scalar(exc)
+            if problem and not is_type_at_fault:
                 raise UnusableValueError(
                     f"{self._subject} cannot be stored: {problem}. Nothing was committed"
                 ) from None  # the original error may hold the value
