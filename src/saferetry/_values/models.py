@@ -1,6 +1,7 @@
 """Takes apart Pydantic models, dataclasses, secrets and PyMongo's write results.
 
-Pydantic is never imported here.
+Pydantic is never imported here. A class is examined once: what changes it after its first use, such
+as a late `dataclass(cls)` or `Mapping.register(cls)`, may go unnoticed.
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
 That bypasses a class's `__getattr__`, `__iter__` and `items`, which may change the object. Its code
 does run in `has_key`, and for the `__dict__` of a proxy that has none of its own.
+A class is examined once, so a `cached_property` that is patched in later may go unnoticed.
 """
 
 from __future__ import annotations
