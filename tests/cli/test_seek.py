@@ -374,12 +374,24 @@ def test_database_that_lacks_the_apps_offsets_is_named_before_the_question(
     assert (f"The database {mock_shop.db.name!r} has no offset" in output) is is_named
 
 
+def add_eager_member(monkeypatch, topic):
+    member = mock.Mock(assignment=mock.Mock(topic_partitions=[mock.Mock(topic=topic)]))
+    group = mock.Mock(type=ConsumerGroupType.CLASSIC, partition_assignor="range", members=[member])
+    monkeypatch.setattr("saferetry._kafka.cluster.Cluster.describe_group", lambda *_: group)
+
+
+def test_member_that_consumes_another_topic_prevents_no_rewind(mock_shop, mongod, monkeypatch):
+    store_mock_offset(mock_shop, 6)
+    add_eager_member(monkeypatch, "invoices")
+    assert seek(mock_shop, mongod, "--from", "2", "--partition", "0", "--yes").exit_code == 0
+    assert mock_shop.stored_offsets == {0: 2}
+
+
 def test_rewind_beside_members_with_an_eager_strategy_changes_nothing(
     mock_shop, mongod, monkeypatch
 ):
     store_mock_offset(mock_shop, 6)
-    group = mock.Mock(type=ConsumerGroupType.CLASSIC, partition_assignor="range", members=["one"])
-    monkeypatch.setattr("saferetry._kafka.cluster.Cluster.describe_group", lambda *_: group)
+    add_eager_member(monkeypatch, mock_shop.name)
     result = seek(mock_shop, mongod, "--from", "2", "--partition", "0", "--yes")
     assert "nothing was changed" in str(result.exception)
     assert mock_shop.stored_offsets == {0: 6}

@@ -23,10 +23,12 @@ class Members:
     Attributes:
         are_listed: Whether it names any.
         foreign_strategy: Their assignment strategy, if no worker can share a group with them.
+        topics: The topics of their assignments.
     """
 
     are_listed: bool = False
     foreign_strategy: str = ""
+    topics: frozenset[str] = frozenset()
 
 
 def members_of(app: str, kafka: Mapping[str, object]) -> Members:
@@ -42,7 +44,12 @@ def members_of(app: str, kafka: Mapping[str, object]) -> Members:
     is_foreign = (
         group.type == ConsumerGroupType.CLASSIC and group.partition_assignor != "cooperative-sticky"
     )
-    return Members(are_listed=True, foreign_strategy=group.partition_assignor if is_foreign else "")
+    assigned = (each for member in group.members for each in member.assignment.topic_partitions)
+    return Members(
+        are_listed=True,
+        foreign_strategy=group.partition_assignor if is_foreign else "",
+        topics=frozenset(partition.topic for partition in assigned),
+    )
 
 
 def drops_metadata(committed: TopicPartition, kafka: Mapping[str, object]) -> bool:

@@ -249,7 +249,10 @@ def set_offsets(targets: Mapping[Position, int], app: str, kafka: Mapping[str, o
             plain consumers, whose next commit would undo a rewind.
     """
     members = members_of(app, kafka)
-    is_rewind = any(target < (position.start or 0) for position, target in targets.items())
+    is_rewind = any(
+        target < (position.start or 0) and position.store.topic in members.topics
+        for position, target in targets.items()
+    )
     if members.foreign_strategy and is_rewind:
         raise SafeRetryError(
             f"nothing was changed: the members of the group {app!r} use the assignment strategy "
