@@ -259,7 +259,7 @@ class Inputs:
         kind = type(target)
         methods: dict[str, Callable[..., object]] = {"seek": seek}
         methods |= dict.fromkeys(_USES if is_closed else _READS, refuse)
-        methods = {name: each for name, each in methods.items() if hasattr(kind, name)}
+        methods = {name: methods[name] for name in methods if callable(getattr(kind, name, None))}
         try:  # Python looks for special methods in the class alone
             members = {name: staticmethod(each) for name, each in methods.items()}
             target.__class__ = type(kind.__name__, (kind,), {"__slots__": (), **members})
@@ -421,7 +421,8 @@ def _is_streamed_response(value: object) -> bool:
 
 
 def _is_file(value: object) -> bool:
-    return _role_of(value) is _Role.FILE
+    kind: type = type(value)
+    return _role_of_class(kind) is _Role.FILE
 
 
 def _is_built_in(value: object) -> bool:

@@ -25,7 +25,7 @@ import requests
 from saferetry import App, outside_transaction
 from saferetry.errors import ConfigurationError, TransactionUsageError
 from saferetry.testing import AsyncMockClient, MockClient, make_message
-from tests.idempotency.inputs.sources import FLASK_APP, SMALL, Download, environ_of
+from tests.idempotency.inputs.sources import FLASK_APP, SMALL, AsyncFile, Download, environ_of
 from tests.support import random_name
 from tests.support.clock import stopped_clock
 
@@ -146,6 +146,13 @@ def test_a_logger_a_session_a_lock_and_a_queue_stay_usable(run_twice, holder):
         run_twice(job, use)
 
     assert list(job.progress.queue) == [0, 1]
+
+
+def test_an_async_reader_may_refer_to_its_owner(run_twice):
+    connection = Service()
+    connection.reader = AsyncFile(connection)
+
+    assert run_twice(connection, lambda _: "sent") == ["sent", "sent"]
 
 
 def test_the_generator_of_a_service_goes_on(run_twice):
