@@ -91,6 +91,9 @@ def may_have_been_applied(error: BaseException) -> bool:
     waited for an earlier write, and any error that did not come from a saferetry client. An error
     that leaves a handler is True too, but a handler is always safe to call again.
 
+    Motor hides who has called it. Under an ODM on Motor, such as ODMantic's `AIOEngine`, the answer
+    therefore covers only the last operation of the ODM's method.
+
     Raises:
         TypeError: the argument is not an exception.
     """

@@ -29,8 +29,7 @@ def has_changed_nothing(operation: Operation) -> bool:
         return False  # its cursor is dead and has lost its results, and it may have run a `$merge`
     if operation.has_had_connection and not operation.only_reads:
         return False
-    stack = traceback.walk_stack(sys._getframe(1))
-    return not any(_is_compound_call(frame) for frame, _ in stack)
+    return not _is_in_compound_call()
 
 
 def with_outcome(operation: Operation, steps: Steps[T]) -> Steps[T]:
@@ -47,8 +46,13 @@ def select_for_unacknowledged_bulk(select: Callable[[], Any]) -> Steps[Any]:
     try:
         return (yield select)
     except PyMongoError as exc:
-        record_outcome(exc, has_changed_nothing=True)
+        record_outcome(exc, has_changed_nothing=not _is_in_compound_call())
         raise
+
+
+def _is_in_compound_call() -> bool:
+    stack = traceback.walk_stack(sys._getframe(1))
+    return any(_is_compound_call(frame) for frame, _ in stack)
 
 
 def _is_compound_call(frame: FrameType) -> bool:
