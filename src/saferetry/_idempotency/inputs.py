@@ -111,7 +111,7 @@ class Inputs:
     def __init__(self, origin: str) -> None:
         self.not_to_copy: dict[int, object] = {}
         self._origin = origin
-        self._transaction: AmbientTransaction | None = None
+        self._attempts_transaction: AmbientTransaction | None = None
         # The other dicts and sets are by `id` too. These describe the running attempt.
         self._roots: dict[int, object] = {}
         self._starts: dict[int, _Start] = {}
@@ -142,7 +142,7 @@ class Inputs:
         Raises:
             TransactionUsageError: an earlier attempt has used one of their iterators.
         """
-        self._transaction = current_transaction.get()
+        self._attempts_transaction = current_transaction.get()
         passed = _search(self._new_roots(arguments))
         implied = (each._replace(is_passed=False) for each in _search(self._new_roots(requests)))
         for found in itertools.chain(passed, implied):
@@ -220,7 +220,7 @@ class Inputs:
         """
         _in_flight.add(self)
         for other in _in_flight.copy():
-            transactions = {self._transaction, other._transaction}
+            transactions = {self._attempts_transaction, other._attempts_transaction}
             if len(transactions) == 1 or None in transactions:
                 continue
             for address, start in other._starts.copy().items():
@@ -235,7 +235,7 @@ class Inputs:
             f"{type(source).__name__}, which cannot be rewound. Nothing was committed. Read that "
             "input before the call, and pass bytes or a list"
         )
-        transaction = self._transaction or current_transaction.get()
+        transaction = self._attempts_transaction or current_transaction.get()
         if isinstance(transaction, Transaction):
             transaction.lifecycle.doom(error, retry=False)  # even if the handler catches it
         raise error
