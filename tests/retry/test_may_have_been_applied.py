@@ -31,8 +31,11 @@ from saferetry.errors import RetryRefusedError, may_have_been_applied
 from tests.support import PATIENCE, CommandLog, eventually, hold_updates, random_name
 from tests.support.driving import done
 from tests.support.encryption import ALGORITHM, auto_encryption, client_encryption
+from tests.support.interception import temporary_interception
 from tests.support.service import sync_only
 from tests.support.timeouts import short_socket_timeout
+
+__all__ = ["temporary_interception"]
 
 INCREMENT = {"$inc": {"n": 1}}
 UNACKNOWLEDGED = WriteConcern(w=0)
@@ -311,6 +314,7 @@ async def test_cause_of_an_applied_writes_error_has_no_proof(store, absent, data
 
 @sync_only
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.usefixtures("temporary_interception")
 def test_write_that_a_deprecated_record_has_resent_may_have_been_applied(store):
     class OutageAfterFailure(CommandLog):
         def failed(self, event):
