@@ -440,6 +440,7 @@ async def test_failed_read_that_leaves_a_handler_may_have_been_applied(store, da
 
 @sync_only
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.usefixtures("temporary_interception")
 def test_error_that_leaves_a_deprecated_handler_may_have_been_applied(store, absent):
     orders = store.orders()
 
