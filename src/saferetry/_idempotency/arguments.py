@@ -98,8 +98,12 @@ class ArgumentSnapshot:
 
     @property
     def uncopied(self) -> Collection[object]:
-        """The objects that every attempt gets as they are."""
-        return self._originals.uncopied.values()
+        """The objects that are neither immutable nor reset, and that each attempt gets as is."""
+        return [
+            value
+            for address, value in self._originals.uncopied.items()
+            if type(value) not in LEAF_TYPES and address not in self.odm.documents
+        ]
 
     def has_changed(self) -> bool:
         """Return whether the caller's objects may differ, other than by an `_id` from an insert."""

@@ -47,7 +47,7 @@ from saferetry._identity.messages import is_consumer
 from saferetry._transaction.base import Transaction
 from saferetry._values.models import is_instance
 from saferetry._values.objects import CONTAINERS, dict_of, items_of, native_base_of, slots_of
-from saferetry._values.serialization import SCALAR_TYPES
+from saferetry._values.serialization import LEAF_TYPES
 from saferetry.errors import TransactionUsageError
 
 # The search is bounded, because an argument may lead to the whole application.
@@ -311,7 +311,7 @@ def requests_of(instance: object) -> list[object]:
 def _search(roots: Iterable[object]) -> Iterator[_Found]:
     """Yield the files, the iterators among the data, and the HTTP messages that need adapting."""
     seen: dict[int, object] = {}
-    pending = deque(_without_scalars(roots))
+    pending = deque(_without_leaves(roots))
     for _ in range(_MAX_DATA):
         if not pending:
             return
@@ -327,7 +327,7 @@ def _search(roots: Iterable[object]) -> Iterator[_Found]:
         else:
             seen[id(value)] = value
             items = items_of(value, _MAX_DATA) if role is _Role.CONTAINER else ()
-            pending.extend(_without_scalars([*attributes, *items]))
+            pending.extend(_without_leaves([*attributes, *items]))
 
 
 def _search_object(root: object, seen: dict[int, object]) -> Iterator[_Found]:
@@ -355,10 +355,10 @@ def _search_object(root: object, seen: dict[int, object]) -> Iterator[_Found]:
                 continue
             is_http = is_http or _has_content_type(value)
         elif role is _Role.CONTAINER:
-            items = _without_scalars(items_of(value, _MAX_DATA))
+            items = _without_leaves(items_of(value, _MAX_DATA))
             members += items[:_SAMPLE]
             left_out = items[_SAMPLE:] or left_out
-        pending.extend((each, is_http, left_out) for each in _without_scalars(members))
+        pending.extend((each, is_http, left_out) for each in _without_leaves(members))
 
 
 def _role_of(value: object) -> _Role:
@@ -397,8 +397,8 @@ def _attributes_of(value: object) -> list[object]:
     return [*dict.values(dict_of(value)), *slots_of(value).values()]
 
 
-def _without_scalars(values: Iterable[object]) -> list[object]:
-    return [each for each in values if type(each) not in SCALAR_TYPES]
+def _without_leaves(values: Iterable[object]) -> list[object]:
+    return [each for each in values if type(each) not in LEAF_TYPES]
 
 
 def _holds_lock(attributes: list[object]) -> bool:

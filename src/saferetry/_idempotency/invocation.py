@@ -20,7 +20,7 @@ from saferetry._idempotency.store import load_result
 from saferetry._identity.call import CallIdentity
 from saferetry._identity.messages import holds_messages
 from saferetry._identity.polled_batch import count_messages, positions_in
-from saferetry._values.serialization import SCALAR_TYPES
+from saferetry._values.serialization import LEAF_TYPES
 from saferetry.errors import SafeRetryError
 
 
@@ -155,7 +155,7 @@ class Invocation:
         return [
             value
             for name, value in arguments.items()
-            if type(value) not in SCALAR_TYPES
+            if type(value) not in LEAF_TYPES
             and not ((has_fingerprint and self.handler.compares(name)) or holds_messages(value))
         ]
 

@@ -7,6 +7,7 @@ as a late `dataclass(cls)` or `Mapping.register(cls)`, may go unnoticed.
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -24,7 +25,7 @@ from pymongo.results import (
     UpdateResult,
 )
 
-from saferetry._values.objects import native_base_of
+from saferetry._values.objects import hides_dict, native_base_of
 from saferetry._values.serialization import LEAF_TYPES
 
 WRITE_RESULTS = (
@@ -117,11 +118,26 @@ def fields_of(model: Any) -> dict[str, Any]:
         names, extra = pydantic_fields(kind), model.model_extra
     else:
         names, extra = dataclass_fields(kind), None
+    if not extra and _has_plain_fields(kind) and [*model.__dict__] == [*names]:
+        return dict(model.__dict__)
     try:
         fields = {name: getattr(model, name) for name in names}
     except AttributeError:
         fields = {name: getattr(model, name) for name in names if hasattr(model, name)}
     return extra | fields if extra else fields
+
+
+@lru_cache(maxsize=1024)
+def _has_plain_fields(kind: type) -> bool:
+    """Return whether a model's `__dict__` holds its fields just as `getattr` returns them."""
+    names = pydantic_fields(kind) if is_pydantic_class(kind) else dataclass_fields(kind)
+    members = (vars(base).get(name) for base in kind.__mro__ for name in names)
+    return (
+        bool(kind.__dictoffset__)
+        and not hides_dict(kind)
+        and not any("__getattribute__" in vars(base) for base in kind.__mro__[:-1])
+        and not any(map(inspect.isdatadescriptor, members))
+    )
 
 
 def pydantic_models_in(value: object, path: str = "") -> Iterator[tuple[str, Any]]:
