@@ -25,7 +25,7 @@ from pymongo.results import (
     UpdateResult,
 )
 
-from saferetry._values.objects import hides_dict, native_base_of
+from saferetry._values.objects import has_ordinary_dict, native_base_of
 from saferetry._values.serialization import LEAF_TYPES
 
 WRITE_RESULTS = (
@@ -133,8 +133,7 @@ def _has_plain_fields(kind: type) -> bool:
     names = pydantic_fields(kind) if is_pydantic_class(kind) else dataclass_fields(kind)
     members = (vars(base).get(name) for base in kind.__mro__ for name in names)
     return (
-        bool(kind.__dictoffset__)
-        and not hides_dict(kind)
+        has_ordinary_dict(kind)
         and not any("__getattribute__" in vars(base) for base in kind.__mro__[:-1])
         and not any(map(inspect.isdatadescriptor, members))
     )
