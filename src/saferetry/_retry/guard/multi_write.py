@@ -159,7 +159,6 @@ class MultiWrite:
             return
         operation = self._operation
         namespaces = operation.namespaces
-        # Comparing encodes the write, which can use up an iterator that a fallback encoder reads.
         failures = [
             failed
             for failed in _recent_failures()

@@ -12,14 +12,14 @@ import copy
 import datetime as dt
 import hashlib
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
 from typing import Any
 
 import bson
 from bson import ObjectId
-from bson.codec_options import CodecOptions
+from bson.codec_options import CodecOptions, TypeEncoder, TypeRegistry
 
 from saferetry._base import clock
 from saferetry._driver.bulk import WriteOperation
@@ -70,6 +70,7 @@ def has_generated_id(write: WriteOperation, sample: ObjectId) -> bool:
 
 def digest_of_filters(writes: Iterable[WriteOperation], codec: CodecOptions[Any]) -> bytes:
     """Return a hash of what these updates and deletes select."""
+    codec = _sparing_iterators(codec)
     return _digest([[*write.namespace, write.statement["q"]] for write in writes], codec)
 
 
@@ -93,6 +94,8 @@ class FailedStatements:
         self._failed_at = clock.since_epoch()
         self._latest_id = ObjectId()
         self._earliest, self._latest = started - _NEAR, self._failed_at + _NEAR
+        self._iterators: list[object] = []
+        codec = _sparing_iterators(codec, self._iterators)
         self._let = _digest(let, codec)
         self._originals = [self._fingerprint(write, codec) for write in writes]
         inserts = [
@@ -118,6 +121,7 @@ class FailedStatements:
         sample = ObjectId()
         inherited = {each for each in suspects if not _is_own(each._latest_id, sample)}
         suspects -= inherited
+        codec = _sparing_iterators(codec)
         for index, write in enumerate(writes[:_SIFTED_STATEMENTS]):
             if len(suspects) <= 1:
                 break
@@ -140,6 +144,7 @@ class FailedStatements:
     ) -> bool:
         """Return whether a later write is the same. The first difference ends the comparison."""
         self._latest = max(self._latest, clock.since_epoch())  # a copy can run for hours
+        codec = _sparing_iterators(codec)
         return (
             len(writes) == len(self._originals)
             and all(
@@ -270,6 +275,37 @@ def _is_own(identifier: object, sample: ObjectId) -> bool:
 
 def _counter(identifier: ObjectId) -> int:
     return int.from_bytes(identifier.binary[_COUNTER])
+
+
+def _sparing_iterators(
+    codec: CodecOptions[Any], kept: list[object] | None = None
+) -> CodecOptions[Any]:
+    """Return options that encode an iterator as its identity.
+
+    The application's own encoder would use it up, and the write would then be sent with no items.
+
+    Args:
+        codec: the application's options.
+        kept: receives each iterator, whose `id` could otherwise pass to another.
+    """
+    registry = codec.type_registry
+    fallback = registry.fallback_encoder
+    codecs = [
+        each
+        for each in registry.codecs
+        if not (isinstance(each, TypeEncoder) and issubclass(each.python_type, Iterator))
+    ]
+    if fallback is None and len(codecs) == len(registry.codecs):
+        return codec
+
+    def encode(value: object) -> object:
+        if not isinstance(value, Iterator):
+            return value if fallback is None else fallback(value)
+        if kept is not None:
+            kept.append(value)
+        return {"$iterator": id(value)}
+
+    return codec.with_options(type_registry=TypeRegistry(codecs, encode))
 
 
 def _digest(value: object, codec: CodecOptions[Any]) -> bytes:

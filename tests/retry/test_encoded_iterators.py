@@ -1,0 +1,70 @@
+"""The guard compares a write with failed ones without using up an iterator that it contains."""
+
+from types import GeneratorType
+
+import pytest
+from bson.codec_options import TypeEncoder, TypeRegistry
+from pymongo import UpdateOne
+from pymongo.errors import AutoReconnect, BulkWriteError
+
+from saferetry.errors import RetryRefusedError
+from tests.support.driving import done
+
+
+class GeneratorEncoder(TypeEncoder):
+    python_type = GeneratorType
+
+    def transform_python(self, value):
+        return list(value)
+
+
+REGISTRIES = {
+    "fallback": TypeRegistry(fallback_encoder=list),
+    "encoder": TypeRegistry([GeneratorEncoder()]),
+}
+
+
+@pytest.fixture(params=REGISTRIES)
+def registry(request):
+    return REGISTRIES[request.param]
+
+
+def generated(values):
+    yield from values
+
+
+async def tag_and_fail(store, orders, tags):
+    """Send a bulk write whose first statement stores the tags, and whose second is rejected."""
+    store.direct.update_one({"_id": 1}, {"$set": {"n": "text"}})
+    requests = [
+        UpdateOne({"_id": 0}, {"$inc": {"n": 1}, "$set": {"tags": tags}}),
+        UpdateOne({"_id": 1}, {"$inc": {"n": 1}}),
+    ]
+    with pytest.raises(BulkWriteError):
+        await done(orders.bulk_write(requests))
+
+
+async def test_write_after_failures_stores_its_whole_iterator(store, registry):
+    orders = store.orders(type_registry=registry)
+    for number in range(10):
+        await tag_and_fail(store, orders, generated([number]))
+        assert store.direct.find_one({"_id": 0})["tags"] == [number]
+
+
+@pytest.mark.parametrize("kind", [generated, set])
+async def test_repeat_with_the_same_value_is_refused(store, kind):
+    orders = store.orders(type_registry=REGISTRIES["fallback"])
+    tags = kind("a")
+    await tag_and_fail(store, orders, tags)
+    with pytest.raises(RetryRefusedError):
+        await tag_and_fail(store, orders, tags)
+    assert store.direct.find_one({"_id": 0})["tags"] == ["a"]
+
+
+async def test_delete_after_an_abandoned_write_keeps_its_whole_filter(store, registry):
+    orders = store.orders(type_registry=registry)
+    store.lose_replies("update")
+    with pytest.raises(AutoReconnect):
+        await done(orders.update_many({}, {"$set": {"state": "seen"}}))
+    await done(orders.delete_many({"_id": {"$nin": generated([0, 1])}}))
+    assert store.values("_id") == [0, 1]
