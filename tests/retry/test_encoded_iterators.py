@@ -1,5 +1,6 @@
 """The guard compares a write with failed ones without using up an iterator that it contains."""
 
+import io
 from types import GeneratorType
 
 import pytest
@@ -18,9 +19,13 @@ class GeneratorEncoder(TypeEncoder):
         return list(value)
 
 
+class TextEncoder(GeneratorEncoder):
+    python_type = io.StringIO
+
+
 REGISTRIES = {
     "fallback": TypeRegistry(fallback_encoder=list),
-    "encoder": TypeRegistry([GeneratorEncoder()]),
+    "encoder": TypeRegistry([GeneratorEncoder(), TextEncoder()]),
 }
 
 
@@ -44,21 +49,25 @@ async def tag_and_fail(store, orders, tags):
         await done(orders.bulk_write(requests))
 
 
-async def test_write_after_failures_stores_its_whole_iterator(store, registry):
+@pytest.mark.parametrize("kind", [generated, io.StringIO])
+async def test_write_after_failures_stores_its_whole_iterator(store, registry, kind):
     orders = store.orders(type_registry=registry)
-    for number in range(10):
-        await tag_and_fail(store, orders, generated([number]))
-        assert store.direct.find_one({"_id": 0})["tags"] == [number]
+    for tag in "abc":
+        await tag_and_fail(store, orders, kind(tag))
+        assert store.direct.find_one({"_id": 0})["tags"] == [tag]
 
 
-@pytest.mark.parametrize("kind", [generated, set])
-async def test_repeat_with_the_same_value_is_refused(store, kind):
-    orders = store.orders(type_registry=REGISTRIES["fallback"])
-    tags = kind("a")
-    await tag_and_fail(store, orders, tags)
+@pytest.mark.parametrize("kind", [io.StringIO, set])
+async def test_only_a_repeat_with_an_equal_value_is_refused(store, kind):
+    def encode(value):
+        return list(value.getvalue() if kind is io.StringIO else value)
+
+    orders = store.orders(type_registry=TypeRegistry(fallback_encoder=encode))
+    await tag_and_fail(store, orders, kind("a"))
     with pytest.raises(RetryRefusedError):
-        await tag_and_fail(store, orders, tags)
-    assert store.direct.find_one({"_id": 0})["tags"] == ["a"]
+        await tag_and_fail(store, orders, kind("a"))
+    await tag_and_fail(store, orders, kind("b"))
+    assert store.direct.find_one({"_id": 0})["tags"] == ["b"]
 
 
 async def test_delete_after_an_abandoned_write_keeps_its_whole_filter(store, registry):

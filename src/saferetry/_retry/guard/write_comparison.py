@@ -11,6 +11,7 @@ from __future__ import annotations
 import copy
 import datetime as dt
 import hashlib
+import io
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -32,6 +33,7 @@ _PRECISION = 0.001  # seconds; times are often cut to BSON's milliseconds
 _SIFTED_STATEMENTS = 5  # these tell nearly all writes apart
 _TIME = bson.MinKey()  # takes the place of a time in a digest
 _NEW_ID = bson.MaxKey()  # likewise, of an element's `_id`
+_WITHOUT_CUSTOM_VALUES = TypeRegistry(fallback_encoder=lambda _: None)
 
 # An ObjectId is four bytes of time, five that identify the process, and a counter of three.
 _PROCESS = slice(4, 9)
@@ -69,8 +71,8 @@ def has_generated_id(write: WriteOperation, sample: ObjectId) -> bool:
 
 
 def digest_of_filters(writes: Iterable[WriteOperation], codec: CodecOptions[Any]) -> bytes:
-    """Return a hash of what these updates and deletes select."""
-    codec = _sparing_iterators(codec)
+    """Return a hash of what these updates and deletes select, apart from custom types' values."""
+    codec = codec.with_options(type_registry=_WITHOUT_CUSTOM_VALUES)
     return _digest([[*write.namespace, write.statement["q"]] for write in writes], codec)
 
 
@@ -94,8 +96,7 @@ class FailedStatements:
         self._failed_at = clock.since_epoch()
         self._latest_id = ObjectId()
         self._earliest, self._latest = started - _NEAR, self._failed_at + _NEAR
-        self._iterators: list[object] = []
-        codec = _sparing_iterators(codec, self._iterators)
+        codec = _sparing_iterators(codec)
         self._let = _digest(let, codec)
         self._originals = [self._fingerprint(write, codec) for write in writes]
         inserts = [
@@ -277,35 +278,33 @@ def _counter(identifier: ObjectId) -> int:
     return int.from_bytes(identifier.binary[_COUNTER])
 
 
-def _sparing_iterators(
-    codec: CodecOptions[Any], kept: list[object] | None = None
-) -> CodecOptions[Any]:
-    """Return options that encode an iterator as its identity.
+def _sparing_iterators(codec: CodecOptions[Any]) -> CodecOptions[Any]:
+    """Return options whose encoders get none of the write's iterators.
 
-    The application's own encoder would use it up, and the write would then be sent with no items.
-
-    Args:
-        codec: the application's options.
-        kept: receives each iterator, whose `id` could otherwise pass to another.
+    An encoder would use one up, and the write would then be sent without its items. A file in
+    memory is compared through a copy. Any other iterator is unknown, and so equals nothing.
     """
     registry = codec.type_registry
     fallback = registry.fallback_encoder
-    codecs = [
-        each
+    readers = {
+        each.python_type: each
         for each in registry.codecs
-        if not (isinstance(each, TypeEncoder) and issubclass(each.python_type, Iterator))
-    ]
-    if fallback is None and len(codecs) == len(registry.codecs):
+        if isinstance(each, TypeEncoder) and issubclass(each.python_type, Iterator)
+    }
+    if fallback is None and not readers:
         return codec
 
     def encode(value: object) -> object:
-        if not isinstance(value, Iterator):
-            return value if fallback is None else fallback(value)
-        if kept is not None:
-            kept.append(value)
-        return {"$iterator": id(value)}
+        if type(value) in (io.BytesIO, io.StringIO):
+            value = copy.copy(value)
+        elif isinstance(value, Iterator):
+            return ObjectId()
+        if type(value) in readers:
+            return readers[type(value)].transform_python(value)
+        return value if fallback is None else fallback(value)
 
-    return codec.with_options(type_registry=TypeRegistry(codecs, encode))
+    others = [each for each in registry.codecs if each not in readers.values()]
+    return codec.with_options(type_registry=TypeRegistry(others, encode))
 
 
 def _digest(value: object, codec: CodecOptions[Any]) -> bytes:
