@@ -57,16 +57,12 @@ async def test_write_after_failures_stores_its_whole_iterator(store, registry, k
         assert store.direct.find_one({"_id": 0})["tags"] == [tag]
 
 
-@pytest.mark.parametrize("kind", [io.StringIO, set])
-async def test_only_a_repeat_with_an_equal_value_is_refused(store, kind):
-    def encode(value):
-        return list(value.getvalue() if kind is io.StringIO else value)
-
-    orders = store.orders(type_registry=TypeRegistry(fallback_encoder=encode))
-    await tag_and_fail(store, orders, kind("a"))
+async def test_other_custom_values_are_compared_as_encoded(store):
+    orders = store.orders(type_registry=REGISTRIES["fallback"])
+    await tag_and_fail(store, orders, {"a"})
     with pytest.raises(RetryRefusedError):
-        await tag_and_fail(store, orders, kind("a"))
-    await tag_and_fail(store, orders, kind("b"))
+        await tag_and_fail(store, orders, {"a"})
+    await tag_and_fail(store, orders, {"b"})
     assert store.direct.find_one({"_id": 0})["tags"] == ["b"]
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 import copy
 import datetime as dt
 import hashlib
-import io
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -33,7 +32,6 @@ _PRECISION = 0.001  # seconds; times are often cut to BSON's milliseconds
 _SIFTED_STATEMENTS = 5  # these tell nearly all writes apart
 _TIME = bson.MinKey()  # takes the place of a time in a digest
 _NEW_ID = bson.MaxKey()  # likewise, of an element's `_id`
-_WITHOUT_CUSTOM_VALUES = TypeRegistry(fallback_encoder=lambda _: None)
 
 # An ObjectId is four bytes of time, five that identify the process, and a counter of three.
 _PROCESS = slice(4, 9)
@@ -71,8 +69,8 @@ def has_generated_id(write: WriteOperation, sample: ObjectId) -> bool:
 
 
 def digest_of_filters(writes: Iterable[WriteOperation], codec: CodecOptions[Any]) -> bytes:
-    """Return a hash of what these updates and deletes select, apart from custom types' values."""
-    codec = codec.with_options(type_registry=_WITHOUT_CUSTOM_VALUES)
+    """Return a hash of what these updates and deletes select."""
+    codec = _sparing_iterators(codec)
     return _digest([[*write.namespace, write.statement["q"]] for write in writes], codec)
 
 
@@ -279,32 +277,27 @@ def _counter(identifier: ObjectId) -> int:
 
 
 def _sparing_iterators(codec: CodecOptions[Any]) -> CodecOptions[Any]:
-    """Return options whose encoders get none of the write's iterators.
+    """Return options whose encoders get none of the write's iterators, which include its files.
 
-    An encoder would use one up, and the write would then be sent without its items. A file in
-    memory is compared through a copy. Any other iterator is unknown, and so equals nothing.
+    An encoder could use one up, and the write would then be sent without its items. An iterator's
+    content is therefore unknown, and equals nothing.
     """
     registry = codec.type_registry
     fallback = registry.fallback_encoder
-    readers = {
-        each.python_type: each
+    harmless = [
+        each
         for each in registry.codecs
-        if isinstance(each, TypeEncoder) and issubclass(each.python_type, Iterator)
-    }
-    if fallback is None and not readers:
+        if not (isinstance(each, TypeEncoder) and issubclass(each.python_type, Iterator))
+    ]
+    if fallback is None and harmless == registry.codecs:
         return codec
 
     def encode(value: object) -> object:
-        if type(value) in (io.BytesIO, io.StringIO):
-            value = copy.copy(value)
-        elif isinstance(value, Iterator):
+        if isinstance(value, Iterator):
             return ObjectId()
-        if type(value) in readers:
-            return readers[type(value)].transform_python(value)
         return value if fallback is None else fallback(value)
 
-    others = [each for each in registry.codecs if each not in readers.values()]
-    return codec.with_options(type_registry=TypeRegistry(others, encode))
+    return codec.with_options(type_registry=TypeRegistry(harmless, encode))
 
 
 def _digest(value: object, codec: CodecOptions[Any]) -> bytes:
