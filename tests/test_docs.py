@@ -153,6 +153,15 @@ def test_examples_behave_as_documented(
         ExampleRunner(tmp_path, port, admin, kafka).run_page(text, background)
 
 
+def test_the_readmes_examples_can_be_run_again(tmp_path, mongod, admin):
+    admin.drop_database("shop")
+    text = (ROOT / "README.md").read_text(encoding="utf-8")
+    text = text.replace("localhost:27017", f"127.0.0.1:{mongod.port}")
+    with ExitStack() as background:
+        ExampleRunner(tmp_path, 0, admin, kafka=None).run_page(text * 2, background)
+    assert admin.shop.ledger.count_documents({}) == 2
+
+
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_relative_links_point_to_existing_files(page: Path) -> None:
     """Anchors within pages are checked by `make docs`."""
