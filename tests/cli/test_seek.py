@@ -436,7 +436,7 @@ def test_rewind_waits_for_the_end_of_a_plain_consumers_membership(
         ({"partition.assignment.strategy": "range"}, 2, True),
         ({"partition.assignment.strategy": "range"}, 5, False),
         ({"partition.assignment.strategy": "cooperative-sticky"}, 2, False),
-        ({"group.protocol": "consumer"}, 2, False),
+        pytest.param({"group.protocol": "consumer"}, 2, False, marks=pytest.mark.consumer_protocol),
     ],
 )
 def test_only_a_rewind_beside_members_that_cannot_be_workers_is_refused(

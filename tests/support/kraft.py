@@ -13,6 +13,7 @@ from confluent_kafka.admin import AdminClient, ClusterMetadata
 
 from saferetry._demo.ports import reserve_port
 from saferetry._demo.process import LabError
+from tests.support import eventually
 from tests.support.kafka_distribution import VERSION, java_command, run_tool
 from tests.support.process import Process
 
@@ -115,6 +116,16 @@ class KraftNode:
             time.sleep(0.1)
         raise LabError(f"Kafka is not ready after {_TIMEOUT:g} s:\n{self.process.log_tail()}")
 
+    def wait_until_it_lists(self, brokers: int) -> None:
+        """Wait for the other brokers. A client fails its requests to one that a node omits."""
+
+        def count_brokers() -> int:
+            # Only a new client is sure to ask this node.
+            admin = AdminClient({"bootstrap.servers": self.address, "log_level": 0})
+            return len(admin.list_topics(timeout=_TIMEOUT).brokers)
+
+        eventually(lambda: count_brokers() == brokers, _TIMEOUT)
+
     def _is_in_sync(self, metadata: ClusterMetadata) -> bool:
         return self.id in metadata.brokers and all(
             self.id in partition.isrs
@@ -172,6 +183,7 @@ class KraftCluster:
             self._running.callback(node.kill)
         for node in self.nodes:
             node.wait_until_ready()
+            node.wait_until_it_lists(len(self.nodes))
 
     def kill(self) -> None:
         """Crash all nodes."""
