@@ -35,6 +35,7 @@ from types import (
     AsyncGeneratorType,
     BuiltinMethodType,
     CellType,
+    FrameType,
     FunctionType,
     GeneratorType,
     ModuleType,
@@ -60,6 +61,8 @@ _NO_INPUT = (type, ModuleType, FunctionType, Logger, itertools.count, itertools.
 # What links an iterator to its source, as in `iter(lambda: file.read(4096), b"")`.
 _LINKS = (tuple, FunctionType, CellType, BuiltinMethodType, partial)
 _CALLING_ITERATOR = type(iter(int, 0))  # its copy would call the same function
+# Python 3.15 loops over these with an index on the frame's stack, which no API shows.
+_LOOPED_BY_INDEX = (list, tuple, str, bytes) if sys.version_info >= (3, 15) else ()
 _READS = (
     *("read", "read1", "readall", "readinto", "readinto1", "readline", "readlines", "peek"),
     *("__iter__", "__next__", "stream", "read_chunked"),  # the last two are urllib3's
@@ -533,10 +536,30 @@ def _members_of(part: object) -> list[Any]:
 def _counters_of(built_in: object) -> list[object]:
     if isinstance(built_in, GeneratorType | AsyncGeneratorType):
         frame = built_in.gi_frame if isinstance(built_in, GeneratorType) else built_in.ag_frame
+        if frame and _hides_position(built_in, frame):
+            return [object()]  # which equals no other state, so the generator counts as used
         return [frame and frame.f_lasti]
     with suppress(Exception):  # a length may be too large
         return [operator.length_hint(built_in), getattr(built_in, "line_num", None)]
     return []
+
+
+def _hides_position(generator: Any, frame: FrameType) -> bool:
+    """Return whether a generator has paused in a loop that has no iterator.
+
+    Only the loop's sequence can be seen then: the frame holds one more than its variables explain.
+    """
+    flag = "gi_suspended" if isinstance(generator, GeneratorType) else "ag_suspended"
+    if not (_LOOPED_BY_INDEX and getattr(generator, flag)):
+        return False
+
+    def count_sequences(values: list[object]) -> int:
+        return sum(issubclass(type(each), _LOOPED_BY_INDEX) for each in values)
+
+    cells = frame.f_code.co_cellvars + frame.f_code.co_freevars
+    variables = [value for name, value in frame.f_locals.items() if name not in cells]
+    explained = [generator.__name__, generator.__qualname__, *variables]
+    return count_sequences(gc.get_referents(generator)) > count_sequences(explained)
 
 
 # Rewinding and intercepting

@@ -398,6 +398,51 @@ def test_a_payload_that_is_a_generator_is_not_read_twice(app):
         load([message])
 
 
+def delegating(items):
+    yield from items
+
+
+def looping(items):
+    return (item for item in items)
+
+
+def looping_over_a_closure(items):
+    def generate():
+        for item in items:
+            yield str(item)
+
+    return generate()
+
+
+def looping_over_a_constant(_items):
+    for item in (1, 1, 1, 1):
+        yield str(item)
+
+
+@pytest.mark.parametrize("items", [[1] * 4, (1,) * 4, "aaaa", b"aaaa", range(4)], ids=repr)
+@pytest.mark.parametrize(
+    "generate", [delegating, looping, looping_over_a_closure, looping_over_a_constant]
+)
+def test_a_step_that_changes_no_variable_uses_a_generator(run_twice, generate, items):
+    rows = generate(items)
+    next(rows)
+
+    with pytest.raises(TransactionUsageError, match="its generator"):
+        run_twice(Record(rows), lambda job: next(job.content))
+
+
+def test_a_generator_that_has_not_started_is_left_alone(run_twice):
+    assert run_twice(Record(looping([1, 2])), lambda _: "done") == ["done", "done"]
+
+
+def test_the_loop_around_the_call_may_read_a_file_through_a_generator(run_twice, path):
+    with path.open() as file:
+        rows = looping(file)
+        row = next(rows)
+
+        assert run_twice(Record(rows), lambda _: row) == [row, row]
+
+
 def test_an_upload_on_disk_leaves_no_broken_copy(run_twice, monkeypatch):
     finalized = []
     monkeypatch.setattr(SpooledTemporaryFile, "__del__", lambda file: finalized.append(vars(file)))
