@@ -234,7 +234,7 @@ class Inputs:
 
     def _refuse(self, source: object) -> NoReturn:
         error = TransactionUsageError(
-            f"{self._origin} must run again, but an earlier attempt has read from its "
+            f"{self._origin} must run again, but an earlier attempt may have read from its "
             f"{type(source).__name__}, which cannot be rewound. Nothing was committed. Read that "
             "input before the call, and pass bytes or a list"
         )
@@ -556,8 +556,8 @@ def _hides_position(generator: Any, frame: FrameType) -> bool:
     def count_sequences(values: list[object]) -> int:
         return sum(issubclass(type(each), _LOOPED_BY_INDEX) for each in values)
 
-    cells = frame.f_code.co_cellvars + frame.f_code.co_freevars
-    variables = [value for name, value in frame.f_locals.items() if name not in cells]
+    names = set(frame.f_code.co_varnames).difference(frame.f_code.co_cellvars)
+    variables = [value for name, value in frame.f_locals.items() if name in names]
     explained = [generator.__name__, generator.__qualname__, *variables]
     return count_sequences(gc.get_referents(generator)) > count_sequences(explained)
 
