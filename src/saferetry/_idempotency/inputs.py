@@ -556,7 +556,7 @@ def _hides_position(generator: Any, frame: FrameType) -> bool:
     def count_sequences(values: list[object]) -> int:
         return sum(issubclass(type(each), _LOOPED_BY_INDEX) for each in values)
 
-    names = set(frame.f_code.co_varnames).difference(frame.f_code.co_cellvars)
+    names = set(frame.f_code.co_varnames) - {*frame.f_code.co_cellvars, *frame.f_code.co_freevars}
     variables = [value for name, value in frame.f_locals.items() if name in names]
     explained = [generator.__name__, generator.__qualname__, *variables]
     return count_sequences(gc.get_referents(generator)) > count_sequences(explained)

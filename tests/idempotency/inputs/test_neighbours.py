@@ -408,6 +408,7 @@ def looping(items):
 
 def looping_over_a_closure(items):
     def generate():
+        _ = [items for items in ()]  # noqa: C416 - the name is now a local variable too
         for item in items:
             yield str(item)
 
