@@ -12,11 +12,18 @@ from tests.cli.project import NO_KAFKA, NO_MONGODB, get, project
 __all__ = ["project"]
 
 FREEZING_APP = """
-    import ctypes, os, pathlib, threading, time
+    import ctypes, gc, os, pathlib, threading, time
+
+    def collect():
+        # Without the GIL, a stuck thread stops the others only at the next garbage collection.
+        while True:
+            time.sleep(0.1)
+            gc.collect()
 
     def freeze():
         while not pathlib.Path("freeze").exists():
             time.sleep(0.01)
+        threading.Thread(target=collect, daemon=True).start()
         library = ctypes.PyDLL(None)  # its calls keep the GIL
         library.write(2, b"frozen\\n", 7)
         library.sleep(3600)
