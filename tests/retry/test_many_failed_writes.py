@@ -91,9 +91,16 @@ def test_forked_process_is_refused_its_own_failure_and_an_inherited_one(mongod):
 
 
 @sync_only
-async def test_failures_of_other_threads_do_not_use_up_an_iterator(store, orders):
+async def test_failures_of_other_threads_cause_no_further_call_of_an_encoder(store, orders):
+    encoded = []
+
+    def encode(value):
+        encoded.append(value)
+        return sorted(value)
+
     for amount in range(2):
         await asyncio.to_thread(asyncio.run, fail(orders, increments(amount)))
-    encoding = store.orders(type_registry=TypeRegistry(fallback_encoder=list))
-    encoding.bulk_write(increments(2, last=2, tags=iter("ab")))
+    encoding = store.orders(type_registry=TypeRegistry(fallback_encoder=encode))
+    encoding.bulk_write(increments(2, last=2, tags={"a", "b"}))
+    assert encoded == [{"a", "b"}]
     assert store.direct.find_one({"_id": 0})["tags"] == ["a", "b"]
