@@ -5,7 +5,7 @@ from types import GeneratorType
 
 import pytest
 from bson.codec_options import TypeEncoder, TypeRegistry
-from pymongo import UpdateOne
+from pymongo import InsertOne, UpdateOne
 from pymongo.errors import AutoReconnect, BulkWriteError
 
 from saferetry.errors import RetryRefusedError
@@ -73,3 +73,16 @@ async def test_delete_after_an_abandoned_write_keeps_its_whole_filter(store, reg
         await done(orders.update_many({}, {"$set": {"state": "seen"}}))
     await done(orders.delete_many({"_id": {"$nin": generated([0, 1])}}))
     assert store.values("_id") == [0, 1]
+
+
+async def test_failed_write_leaves_the_iterator_of_an_unsent_statement(store, registry):
+    orders = store.orders(type_registry=registry)
+    requests = [
+        UpdateOne({"_id": 0}, {"$inc": {"n": 1}}),
+        UpdateOne({"_id": 1}, {"$inc": {"state": 1}}),
+        InsertOne({"_id": 9, "tags": generated("ab")}),
+    ]
+    with pytest.raises(BulkWriteError):
+        await done(orders.bulk_write(requests))
+    await done(orders.bulk_write(requests[2:]))
+    assert store.direct.find_one({"_id": 9})["tags"] == ["a", "b"]

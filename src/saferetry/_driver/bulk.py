@@ -5,6 +5,7 @@ The results of bulk writes, their exceptions and the errors inside those are con
 
 from __future__ import annotations
 
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
@@ -155,6 +156,17 @@ class Bulk(ABC):
             self._raw.let = copy(self._raw.let)
             self._raw.comment = copy(self._raw.comment)
             self._is_detached = True
+
+    def encode_with(self, codec: CodecOptions[Any]) -> None:
+        """Make the driver use other options than those of the collection or the client."""
+        execute = type(self._raw)._execute_batch
+        raw = weakref.ref(self._raw)  # a cycle would keep all its documents alive
+
+        def execute_batch(context: Any, *arguments: Any) -> Any:
+            context.codec = codec
+            return execute(raw(), context, *arguments)
+
+        self._raw._execute_batch = execute_batch
 
     def replace_write(self, index: int, rewrite: _Rewrite) -> None:
         """Replace an operation, in the form in which it is sent, with what the function returns."""

@@ -23,7 +23,7 @@ UNTESTED_REMEDY = f"install '{_REQUIREMENT}', or upgrade saferetry"
 
 _log = logging.getLogger("saferetry")
 
-_BULK_FIELDS = "ops ordered let comment retrying started_retryable_write"
+_BULK_FIELDS = "ops ordered let comment retrying started_retryable_write _execute_batch"
 
 # Attributes of modules, classes and instances. `{}` stands for the class prefix of the async API.
 _BACKEND_NAMES = {
@@ -76,6 +76,8 @@ _SHARED_NAMES = {
     "bulk_shared:_Run": "ops op_type index_map idx_offset",
     "operations:InsertOne": "_doc",
     "message": "_INSERT _UPDATE _DELETE",
+    "common:TypeRegistry": "_encoder_map _fallback_encoder",
+    "message:_BulkWriteContextBase": "codec",
     "message:_Query": "exhaust codec_options session db coll",
     "message:_GetMore": "exhaust codec_options db coll",
     "message:_CursorAddress": "namespace",
@@ -189,6 +191,6 @@ def _has_parameter(method: object, name: str) -> bool:
 def _driver_code(method: object) -> CodeType | None:
     """Return a method's code, or None if it is hidden, for example by a tracing library's patch."""
     function = inspect.unwrap(method) if callable(method) else None
-    if inspect.isfunction(function) and function.__module__.startswith("pymongo."):
+    if inspect.isfunction(function) and function.__module__.startswith(("pymongo.", "bson.")):
         return function.__code__
     return None

@@ -19,6 +19,7 @@ from saferetry._base.steps import Steps
 from saferetry._driver.backend import backend_of
 from saferetry._driver.bulk import Bulk, ClientBulk, CollectionBulk, Namespace
 from saferetry._driver.closures import captured, rebind
+from saferetry._driver.encoders import SharedEncoders, has_encoders
 from saferetry._driver.removal import (
     Removal,
     removal_by_bulk,
@@ -67,6 +68,8 @@ class Operation:
         bulk: the bulk write, if it is one.
         is_client_bulk: whether it is `MongoClient.bulk_write`.
     """
+
+    _encoders: SharedEncoders | None = None
 
     def __init__(
         self, client: AnyClient, driver_send: Callable[..., Any], arguments: dict[str, Any]
@@ -144,7 +147,9 @@ class Operation:
 
     @property
     def codec_options(self) -> CodecOptions[Any]:
-        """The options with which its commands are encoded."""
+        """The options with which its commands are encoded; see also `share_encoders`."""
+        if self._encoders is not None:
+            return self._encoders.for_inspection
         if self.bulk is not None:
             return self.bulk.codec_options
         return getattr(self._owner, "codec_options", self.client.codec_options)
@@ -207,6 +212,21 @@ class Operation:
         if isinstance(self.bulk, ClientBulk) and (wrapper := self.bulk.wrap(exc)):
             raise wrapper from wrapper.error
         raise exc
+
+    def share_encoders(self) -> None:
+        """Let a write be encoded with `codec_options` before it is sent, and still be sent whole.
+
+        It must be a bulk write, an update or a delete that the driver has not begun to send.
+        """
+        codec = self.codec_options
+        if not has_encoders(codec):
+            return
+        self._encoders = SharedEncoders(codec)
+        if self.bulk is not None:
+            self.bulk.encode_with(self._encoders.for_driver)
+        else:
+            collection = self.collection.with_options(codec_options=self._encoders.for_driver)
+            rebind(self._closure, "self", collection)
 
     def detach_collation(self) -> None:
         """Copy the collation, which the driver adds after an observer has seen the command."""

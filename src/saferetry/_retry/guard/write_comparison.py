@@ -279,8 +279,9 @@ def _counter(identifier: ObjectId) -> int:
 def _sparing_iterators(codec: CodecOptions[Any]) -> CodecOptions[Any]:
     """Return options whose encoders get none of the write's iterators, which include its files.
 
-    An encoder could use one up, and the write would then be sent without its items. An iterator's
-    content is therefore unknown, and equals nothing.
+    An encoder could use one up. If the write is then refused or finds no server, the application
+    would repeat it without those items. An iterator's content is therefore unknown, and equals
+    nothing.
     """
     registry = codec.type_registry
     fallback = registry.fallback_encoder

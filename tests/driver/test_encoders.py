@@ -1,0 +1,161 @@
+"""A write that the guard has compared with a failed one is sent as PyMongo would send it."""
+
+import itertools
+import tempfile
+import weakref
+from decimal import Decimal
+
+import pytest
+from bson import Decimal128
+from bson.codec_options import TypeCodec, TypeEncoder, TypeRegistry
+from pymongo import DeleteMany, UpdateMany
+from pymongo.errors import AutoReconnect, BulkWriteError, InvalidOperation
+
+from saferetry.errors import RetryRefusedError
+from tests.support.driving import done
+
+
+class Rows:
+    """It can be read only once, but is not an iterator."""
+
+    def __init__(self, values):
+        self._values = iter(values)
+
+    def __iter__(self):
+        return self._values
+
+
+class RowsEncoder(TypeEncoder):
+    python_type = Rows
+
+    def transform_python(self, value):
+        return list(value)
+
+
+class DecimalCodec(TypeCodec):
+    python_type = Decimal
+    bson_type = Decimal128
+
+    def transform_python(self, value):
+        return Decimal128(value)
+
+    def transform_bson(self, value):
+        return value.to_decimal()
+
+
+LISTS = TypeRegistry(fallback_encoder=list)
+REGISTRIES = {"fallback": LISTS, "encoder": TypeRegistry([RowsEncoder()])}
+DELETES = {
+    "delete_many": lambda orders, query: orders.delete_many(query),
+    "bulk_write": lambda orders, query: orders.bulk_write([DeleteMany(query)]),
+}
+UPDATES = {
+    "update_many": lambda orders, update: orders.update_many({}, update),
+    "bulk_write": lambda orders, update: orders.bulk_write([UpdateMany({}, update)]),
+}
+
+
+async def orders_after_failures(store, registry):
+    """Return the collection after an abandoned write, and after one whose repeat is refused."""
+    orders = store.orders(type_registry=registry)
+    store.lose_replies("update", times=2)
+    for update in ({"$set": {"v": ["old"]}}, {"$inc": {"n": 1}}):
+        with pytest.raises(AutoReconnect):
+            await done(orders.update_many({}, update))
+    return orders
+
+
+@pytest.mark.parametrize("registry", REGISTRIES.values(), ids=REGISTRIES)
+@pytest.mark.parametrize("delete", DELETES.values(), ids=DELETES)
+async def test_delete_keeps_a_wrapped_iterator_in_its_filter(store, delete, registry):
+    orders = await orders_after_failures(store, registry)
+    await done(delete(orders, {"_id": {"$nin": Rows([0, 1])}}))
+    assert store.values("_id") == [0, 1]
+
+
+async def test_clients_bulk_write_keeps_a_wrapped_iterator(store):
+    orders = await orders_after_failures(store, LISTS)
+    requests = [DeleteMany({"_id": {"$nin": Rows([0, 1])}}, namespace=orders.full_name)]
+    if store.admin.server_info()["versionArray"] < [8]:
+        with pytest.raises(InvalidOperation, match=r"8\.0"):
+            await done(orders.database.client.bulk_write(requests))
+    else:
+        await done(orders.database.client.bulk_write(requests))
+        assert store.values("_id") == [0, 1]
+
+
+async def test_insert_stores_a_whole_temporary_file(store):
+    registry = TypeRegistry(fallback_encoder=lambda file: file.read())
+    orders = await orders_after_failures(store, registry)
+    content = b"invoice" * 300_000
+    with tempfile.NamedTemporaryFile() as file:
+        file.write(content)
+        file.seek(0)
+        await done(orders.insert_many([{"_id": 9, "file": file}]))
+    assert len(store.direct.find_one(9)["file"]) == len(content)
+
+
+@pytest.mark.parametrize("update", UPDATES.values(), ids=UPDATES)
+class TestUpdate:
+    async def test_nested_values_are_whole(self, store, update):
+        orders = await orders_after_failures(store, LISTS)
+        await done(update(orders, {"$set": {"v": Rows([Rows("ab"), iter("cd")])}}))
+        assert store.values("v") == [[["a", "b"], ["c", "d"]]] * 3
+
+    async def test_repeat_is_whole_after_its_wait_for_the_earlier_copy(self, store, update):
+        orders = await orders_after_failures(store, LISTS)
+        store.direct.update_many({}, {"$unset": {"v": ""}})
+        await done(update(orders, {"$set": {"v": Rows(["old"])}}))
+        assert store.values("v") == [["old"]] * 3
+
+    async def test_each_use_of_a_value_gets_one_call(self, store, update):
+        numbers, next_number = itertools.count(), object()
+        registry = TypeRegistry(fallback_encoder=lambda _: next(numbers))
+        orders = await orders_after_failures(store, registry)
+        await done(update(orders, {"$set": {"v": [next_number] * 3}}))
+        assert store.values("v") == [[0, 1, 2]] * 3
+
+    async def test_encoder_may_reuse_its_result(self, store, update):
+        result = {"items": []}
+
+        def encode(rows):
+            result["items"][:] = rows
+            return result
+
+        orders = await orders_after_failures(store, TypeRegistry(fallback_encoder=encode))
+        await done(update(orders, {"$set": {"v": [Rows("a"), Rows("b")]}}))
+        assert store.values("v") == [[{"items": ["a"]}, {"items": ["b"]}]] * 3
+
+    async def test_error_halfway_through_a_value_is_raised(self, store, update):
+        orders = await orders_after_failures(store, LISTS)
+        with pytest.raises(ValueError, match="invalid literal"):
+            await done(update(orders, {"$set": {"v": Rows(map(int, "1x3"))}}))
+        assert store.values("v") == [["old"]] * 3
+
+    async def test_repeat_is_refused_and_the_registry_is_unchanged(self, store, update):
+        codec = DecimalCodec()
+        registry = TypeRegistry([codec], list)
+        orders = store.orders(type_registry=registry)
+        store.lose_replies("update", times=1)
+        for error in (AutoReconnect, RetryRefusedError):
+            with pytest.raises(error):
+                await done(update(orders, {"$inc": {"n": Decimal(1)}}))
+        assert registry == TypeRegistry([codec], list)
+
+
+async def test_write_error_names_the_applications_own_document(store):
+    orders = await orders_after_failures(store, LISTS)
+    document = {"_id": 0, "v": {"a"}}
+    with pytest.raises(BulkWriteError) as raised:
+        await done(orders.insert_many([document]))
+    assert raised.value.details["writeErrors"][0]["op"] is document
+
+
+@pytest.mark.usefixtures("without_cycle_collector")
+async def test_values_are_released_when_the_call_returns(store):
+    orders = await orders_after_failures(store, LISTS)
+    document = {"v": Rows("a")}
+    reference = weakref.ref(document["v"])
+    await done(orders.insert_many([document]))
+    document.clear()
+    assert reference() is None
