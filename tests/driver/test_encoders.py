@@ -1,13 +1,17 @@
 """A write that the guard has compared with a failed one is sent as PyMongo would send it."""
 
+import datetime as dt
 import itertools
+import re
 import tempfile
+import uuid
 import weakref
 from decimal import Decimal
 
 import pytest
-from bson import Decimal128
+from bson import SON, Binary, Code, DBRef, Decimal128, Int64
 from bson.codec_options import TypeCodec, TypeEncoder, TypeRegistry
+from bson.raw_bson import DEFAULT_RAW_BSON_OPTIONS
 from pymongo import DeleteMany, UpdateMany
 from pymongo.errors import AutoReconnect, BulkWriteError, InvalidOperation
 
@@ -55,9 +59,9 @@ UPDATES = {
 }
 
 
-async def orders_after_failures(store, registry):
+async def orders_after_failures(store, registry, **options):
     """Return the collection after an abandoned write, and after one whose repeat is refused."""
-    orders = store.orders(type_registry=registry)
+    orders = store.orders(type_registry=registry, **options)
     store.lose_replies("update", times=2)
     for update in ({"$set": {"v": ["old"]}}, {"$inc": {"n": 1}}):
         with pytest.raises(AutoReconnect):
@@ -116,7 +120,7 @@ class TestUpdate:
         assert store.values("v") == [[0, 1, 2]] * 3
 
     async def test_encoder_may_reuse_its_result(self, store, update):
-        result = {"items": []}
+        result = SON(items=[])
 
         def encode(rows):
             result["items"][:] = rows
@@ -141,6 +145,41 @@ class TestUpdate:
             with pytest.raises(error):
                 await done(update(orders, {"$inc": {"n": Decimal(1)}}))
         assert registry == TypeRegistry([codec], list)
+
+
+async def test_stored_bytes_are_those_of_plain_pymongo(store):
+    values = [
+        Int64(1),
+        -0.0,
+        uuid.uuid4(),
+        Binary(b"old", 2),
+        dt.datetime.max.replace(tzinfo=dt.UTC),
+        re.compile("a", re.IGNORECASE),
+        Code("x", {"x": 1}),
+        DBRef("orders", 1),
+        {"text": "long" * 100_000, "_id": 1},
+    ]
+    options = {"uuidRepresentation": "javaLegacy"}
+    raw = store.direct.with_options(DEFAULT_RAW_BSON_OPTIONS)
+    stored = set()
+    for orders in (
+        await orders_after_failures(store, LISTS, **options),
+        store.plain_orders(type_registry=LISTS, **options),
+    ):
+        await done(orders.insert_many([{"_id": 9, "v": Rows(values)}]))
+        stored.add(bytes(raw.find_one_and_delete({"_id": 9}).raw))
+    assert len(stored) == 1
+
+
+async def test_subclass_of_the_collection_still_sends_the_write(store):
+    orders = store.orders(type_registry=LISTS)
+
+    class OneTenant(type(orders)):
+        def _delete(self, conn, criteria, *args, **kwargs):
+            return super()._delete(conn, {**criteria, "_id": 2}, *args, **kwargs)
+
+    await done(OneTenant(orders.database, orders.name).delete_many({}))
+    assert store.values("_id") == [0, 1]
 
 
 async def test_write_error_names_the_applications_own_document(store):

@@ -5,7 +5,6 @@ import os
 import time
 
 import pytest
-from bson.codec_options import TypeRegistry
 from pymongo import InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError
 
@@ -91,16 +90,10 @@ def test_forked_process_is_refused_its_own_failure_and_an_inherited_one(mongod):
 
 
 @sync_only
-async def test_failures_of_other_threads_cause_no_further_call_of_an_encoder(store, orders):
-    encoded = []
-
-    def encode(value):
-        encoded.append(value)
-        return sorted(value)
-
+async def test_write_is_not_fingerprinted_for_failures_of_other_threads(orders, monkeypatch):
     for amount in range(2):
         await asyncio.to_thread(asyncio.run, fail(orders, increments(amount)))
-    encoding = store.orders(type_registry=TypeRegistry(fallback_encoder=encode))
-    encoding.bulk_write(increments(2, last=2, tags={"a", "b"}))
-    assert encoded == [{"a", "b"}]
-    assert store.direct.find_one({"_id": 0})["tags"] == ["a", "b"]
+    digested = []
+    monkeypatch.setattr(write_comparison, "_digest", lambda value, _: digested.append(value))
+    orders.bulk_write(increments(2, last=2))
+    assert digested == []

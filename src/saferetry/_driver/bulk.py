@@ -12,7 +12,7 @@ from functools import cached_property
 from operator import itemgetter
 from typing import Any, Literal, NamedTuple, TypeAlias
 
-from bson.codec_options import CodecOptions
+from bson.codec_options import CodecOptions, TypeRegistry
 from pymongo import helpers_shared
 from pymongo.errors import (
     BulkWriteError,
@@ -157,8 +157,9 @@ class Bulk(ABC):
             self._raw.comment = copy(self._raw.comment)
             self._is_detached = True
 
-    def encode_with(self, codec: CodecOptions[Any]) -> None:
-        """Make the driver use other options than those of the collection or the client."""
+    def encode_with(self, registry: TypeRegistry) -> None:
+        """Make the driver use another registry than that of the collection or the client."""
+        codec = self.codec_options.with_options(type_registry=registry)
         execute = type(self._raw)._execute_batch
         raw = weakref.ref(self._raw)  # a cycle would keep all its documents alive
 

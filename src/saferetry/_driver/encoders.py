@@ -10,10 +10,17 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cached_property
-from typing import Any
+from functools import cached_property, partial
+from typing import Any, TypeAlias
 
-from bson.codec_options import CodecOptions, TypeEncoder, TypeRegistry
+import bson
+from bson.codec_options import CodecOptions, DatetimeConversion, TypeRegistry
+from bson.raw_bson import RawBSONDocument
+
+from saferetry._driver.types import AnyCollection
+
+# What these options decode is encoded to the same bytes again, under any options.
+LOSSLESS = CodecOptions(RawBSONDocument, datetime_conversion=DatetimeConversion.DATETIME_MS)
 
 
 def has_encoders(codec: CodecOptions[Any]) -> bool:
@@ -22,85 +29,71 @@ def has_encoders(codec: CodecOptions[Any]) -> bool:
     return bool(registry._encoder_map) or registry._fallback_encoder is not None
 
 
+def writing_with(collection: AnyCollection, registry: TypeRegistry) -> AnyCollection:
+    """Return a copy of a collection whose updates and deletes are encoded with a registry."""
+    twin = object.__new__(type(collection))  # `with_options` would drop a subclass
+    vars(twin).update(vars(collection))
+    codec = collection._write_response_codec_options
+    twin._write_response_codec_options = codec.with_options(type_registry=registry)
+    return twin
+
+
 class SharedEncoders:
     """The encoders of one operation. Not thread-safe.
 
     Attributes:
-        for_driver: the options with which the driver must encode the operation. They have the
-            application's own encoders until `for_inspection` is first used.
+        for_driver: the registry with which the driver must encode the operation. It has the
+            application's own encoders until `for_preview` is first used.
     """
 
     def __init__(self, codec: CodecOptions[Any]) -> None:
-        self.for_driver = codec.with_options(type_registry=copy.copy(codec.type_registry))
+        self._codec = codec
+        self.for_driver = copy.copy(codec.type_registry)
 
     @cached_property
-    def for_inspection(self) -> CodecOptions[Any]:
-        """Options whose encoders keep their results for the driver."""
-        registry = self.for_driver.type_registry
-        encoders = [
-            _EarlyEncoder(each.transform_python, each.python_type)
-            for each in registry.codecs
-            if isinstance(each, TypeEncoder)
-        ]
-        # A new dict, because the present one belongs to the application's registry too.
-        registry._encoder_map = registry._encoder_map | {
-            each.python_type: each.hand_over for each in encoders
+    def for_preview(self) -> CodecOptions[Any]:
+        """Options that keep the encoded form of each custom value for the driver."""
+        previews: _Previews = {}
+        registry = self.for_driver
+        registry._encoder_map = {
+            python_type: partial(_hand_over, previews, encoder)
+            for python_type, encoder in registry._encoder_map.items()
         }
-        fallback = None
         if registry._fallback_encoder is not None:
-            early = _EarlyEncoder(registry._fallback_encoder, object)
-            registry._fallback_encoder = early.hand_over
-            fallback = early.transform_python
-        # The last encoder of a type prevails. The application's codecs stay for their decoders.
-        inspecting = TypeRegistry([*registry.codecs, *encoders], fallback)
-        return self.for_driver.with_options(type_registry=inspecting)
+            registry._fallback_encoder = partial(_hand_over, previews, registry._fallback_encoder)
+        previewing = TypeRegistry(fallback_encoder=partial(_preview, previews, self._codec))
+        return self._codec.with_options(type_registry=previewing)
 
 
 @dataclass(slots=True)
-class _Call:
-    """A finished call of an encoder."""
+class _Preview:
+    """A custom value as BSON, which is compact, and which its encoder can no longer change."""
 
     value: object  # keeps its `id` from being reused
-    result: object = None
-    error: Exception | None = None  # a second call might succeed with the rest of the value
+    encoded: bytes | Exception  # after an error, a second call might succeed with what is left
 
-    def outcome(self) -> object:
-        if self.error is not None:
-            raise self.error
-        return self.result
-
-
-class _EarlyEncoder(TypeEncoder):
-    """Calls one of the application's encoders ahead of the driver."""
-
-    def __init__(self, encode: Callable[[Any], object], python_type: type) -> None:
-        self._encode = encode
-        self._python_type = python_type
-        self._calls: dict[int, _Call] = {}  # by the `id` of the value
-
-    @property
-    def python_type(self) -> type:
-        return self._python_type
-
-    def transform_python(self, value: object) -> object:
-        """Return what the driver will get for a value."""
-        if id(value) not in self._calls:
-            try:
-                self._calls[id(value)] = _Call(value, _copy_containers(self._encode(value)))
-            except Exception as exc:  # noqa: BLE001 - `outcome` raises it
-                self._calls[id(value)] = _Call(value, error=exc)
-        return self._calls[id(value)].outcome()
-
-    def hand_over(self, value: object) -> object:
-        """Encode for the driver. A result serves once, since the next call's may differ."""
-        call = self._calls.pop(id(value), None)
-        return self._encode(value) if call is None else call.outcome()
+    def result(self) -> object:
+        if isinstance(self.encoded, Exception):
+            raise self.encoded
+        return RawBSONDocument(self.encoded, LOSSLESS)["value"]
 
 
-def _copy_containers(result: object) -> object:
-    """Keep a result as it is now, even if the encoder fills the same list or dict again."""
-    if type(result) is dict:
-        return {name: _copy_containers(part) for name, part in result.items()}
-    if type(result) is list:
-        return [_copy_containers(part) for part in result]
-    return result
+_Previews: TypeAlias = dict[int, _Preview]  # by the `id` of the value
+
+
+def _preview(previews: _Previews, codec: CodecOptions[Any], value: object) -> object:
+    """Return what the driver will get for a value."""
+    if id(value) not in previews:
+        encoded: bytes | Exception
+        try:
+            encoded = bson.encode({"value": value}, codec_options=codec)
+        except Exception as exc:  # noqa: BLE001 - `result` raises it
+            encoded = exc
+        previews[id(value)] = _Preview(value, encoded)
+    return previews[id(value)].result()
+
+
+def _hand_over(previews: _Previews, encoder: Callable[[Any], object], value: object) -> object:
+    """Encode for the driver. A preview serves once, since the next call's result may differ."""
+    preview = previews.pop(id(value), None)
+    return encoder(value) if preview is None else preview.result()

@@ -19,7 +19,7 @@ from saferetry._base.steps import Steps
 from saferetry._driver.backend import backend_of
 from saferetry._driver.bulk import Bulk, ClientBulk, CollectionBulk, Namespace
 from saferetry._driver.closures import captured, rebind
-from saferetry._driver.encoders import SharedEncoders, has_encoders
+from saferetry._driver.encoders import SharedEncoders, has_encoders, writing_with
 from saferetry._driver.removal import (
     Removal,
     removal_by_bulk,
@@ -147,12 +147,15 @@ class Operation:
 
     @property
     def codec_options(self) -> CodecOptions[Any]:
-        """The options with which its commands are encoded; see also `share_encoders`."""
-        if self._encoders is not None:
-            return self._encoders.for_inspection
+        """The options with which its commands are encoded."""
         if self.bulk is not None:
             return self.bulk.codec_options
         return getattr(self._owner, "codec_options", self.client.codec_options)
+
+    @property
+    def preview_codec(self) -> CodecOptions[Any]:
+        """The options with which to encode a write that is yet to be sent; see `share_encoders`."""
+        return self.codec_options if self._encoders is None else self._encoders.for_preview
 
     @property
     def write_concern(self) -> WriteConcern:
@@ -214,7 +217,7 @@ class Operation:
         raise exc
 
     def share_encoders(self) -> None:
-        """Let a write be encoded with `codec_options` before it is sent, and still be sent whole.
+        """Let a write be encoded with `preview_codec` before it is sent, and still be sent whole.
 
         It must be a bulk write, an update or a delete that the driver has not begun to send.
         """
@@ -225,8 +228,7 @@ class Operation:
         if self.bulk is not None:
             self.bulk.encode_with(self._encoders.for_driver)
         else:
-            collection = self.collection.with_options(codec_options=self._encoders.for_driver)
-            rebind(self._closure, "self", collection)
+            rebind(self._closure, "self", writing_with(self.collection, self._encoders.for_driver))
 
     def detach_collation(self) -> None:
         """Copy the collation, which the driver adds after an observer has seen the command."""

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from bson import DatetimeMS, ObjectId, Timestamp
+from bson.codec_options import CodecOptions
 from pymongo.errors import NetworkTimeout
 from pymongo.write_concern import WriteConcern
 
@@ -90,7 +91,7 @@ def remember(
         size += older.size
         if count >= _MAX_COPIES or size > _MAX_STATEMENTS:
             copies.pop(older, None)
-    writes, bounds, filters = _split_off_bounds(operation, writes)
+    writes, bounds, filters = _split_off_bounds(writes, operation.codec_options)
     statements = FailedStatements(writes, let, operation.codec_options, started)
     concern = operation.write_concern
     copies[AbandonedCopy(send, Caller(), concern, len(writes), filters, statements, bounds)] = None
@@ -113,7 +114,7 @@ def check_not_repeated(
     addresses = {connection.address}
     if connection.is_mongos:
         addresses.update(server.address for server in servers_of(operation.client))
-    writes, bounds, filters = _split_off_bounds(operation, writes)
+    writes, bounds, filters = _split_off_bounds(writes, operation.preview_codec)
     earlier = [
         copy
         for copy in copies.copy()
@@ -122,7 +123,7 @@ def check_not_repeated(
         and copy.write_concern == operation.write_concern
         and copy.send.address in addresses
         and _none_has_fallen(copy.bounds, bounds)
-        and copy.statements.are_repeated_by(writes, let, operation.codec_options)
+        and copy.statements.are_repeated_by(writes, let, operation.preview_codec)
     ]
     if earlier:
         raise RepeatError(earlier)
@@ -174,7 +175,7 @@ def _has_stepped_down(address: Address, client: AnyClient) -> bool:
 
 
 def _split_off_bounds(
-    operation: Operation, writes: Sequence[WriteOperation]
+    writes: Sequence[WriteOperation], codec: CodecOptions[Any]
 ) -> tuple[list[WriteOperation], list[Any], bytes]:
     """Return the writes without their upper bounds, those bounds, and a digest of the filters."""
     unbounded = list(writes)
@@ -183,7 +184,7 @@ def _split_off_bounds(
         if is_multi(write):
             query = _without_bounds(write.statement["q"], bounds)
             unbounded[index] = write._replace(statement={**write.statement, "q": query})
-    filters = digest_of_filters(filter(is_multi, unbounded), operation.codec_options)
+    filters = digest_of_filters(filter(is_multi, unbounded), codec)
     return unbounded, bounds, filters
 
 
