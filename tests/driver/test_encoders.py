@@ -7,14 +7,21 @@ import tempfile
 import uuid
 import weakref
 from decimal import Decimal
+from types import SimpleNamespace
 
 import pytest
 from bson import SON, Binary, Code, DBRef, Decimal128, Int64
 from bson.codec_options import TypeCodec, TypeEncoder, TypeRegistry
 from bson.raw_bson import DEFAULT_RAW_BSON_OPTIONS
 from pymongo import DeleteMany, UpdateMany
-from pymongo.errors import AutoReconnect, BulkWriteError, InvalidOperation
+from pymongo.errors import (
+    AutoReconnect,
+    BulkWriteError,
+    InvalidOperation,
+    ServerSelectionTimeoutError,
+)
 
+from saferetry._demo.ports import reserve_port
 from saferetry.errors import RetryRefusedError
 from tests.support.driving import done
 
@@ -126,9 +133,9 @@ class TestUpdate:
             result["items"][:] = rows
             return result
 
-        orders = await orders_after_failures(store, TypeRegistry(fallback_encoder=encode))
-        await done(update(orders, {"$set": {"v": [Rows("a"), Rows("b")]}}))
-        assert store.values("v") == [[{"items": ["a"]}, {"items": ["b"]}]] * 3
+        orders = await orders_after_failures(store, TypeRegistry([DecimalCodec()], encode))
+        await done(update(orders, {"$set": {"v": [Rows([Decimal(1)]), Rows("a"), Rows("b")]}}))
+        assert store.values("v")[0] == [{"items": [each]} for each in (Decimal128("1"), "a", "b")]
 
     async def test_error_halfway_through_a_value_is_raised(self, store, update):
         orders = await orders_after_failures(store, LISTS)
@@ -180,6 +187,22 @@ async def test_subclass_of_the_collection_still_sends_the_write(store):
 
     await done(OneTenant(orders.database, orders.name).delete_many({}))
     assert store.values("_id") == [0, 1]
+
+
+async def test_unsent_write_leaves_an_iterator_inside_a_custom_value(store):
+    def encode(value):
+        return vars(value) if isinstance(value, SimpleNamespace) else list(value)
+
+    registry = TypeRegistry(fallback_encoder=encode)
+    orders = await orders_after_failures(store, registry)
+    documents = [{"_id": 9, "v": SimpleNamespace(rows=iter("ab"))}]
+    unreachable = store.api.client(
+        f"mongodb://127.0.0.1:{reserve_port()}", type_registry=registry, serverSelectionTimeoutMS=1
+    )
+    with pytest.raises(ServerSelectionTimeoutError):
+        await done(unreachable.shop[store.name].insert_many(documents))
+    await done(orders.insert_many(documents))
+    assert store.direct.find_one(9)["v"] == {"rows": ["a", "b"]}
 
 
 async def test_write_error_names_the_applications_own_document(store):

@@ -48,7 +48,6 @@ _BACKEND_NAMES = {
     "client_session:_Transaction": (
         "set_starting reset conn_mgr opts active starting sharded pinned_address attempt"
     ),
-    "collection:{}Collection": "_write_response_codec_options",
     "cursor:{}Cursor": "_session",
     "topology:Topology": (
         "get_server_selection_timeout _create_pool_for_monitor _servers "

@@ -2,24 +2,25 @@
 
 An application's BSON encoder may use up the value that it gets, as `fallback_encoder=list` does
 with a generator or with any wrapper of one. Nothing tells such a value from a harmless one. So the
-call that saferetry makes counts as the driver's next call for that value, which gets its result.
+call that saferetry makes, a *preview*, counts as the driver's next call for that value.
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, TypeAlias
+from typing import Any, NoReturn, TypeAlias
 
 import bson
 from bson.codec_options import CodecOptions, DatetimeConversion, TypeRegistry
 from bson.raw_bson import RawBSONDocument
 
-from saferetry._driver.types import AnyCollection
+Encoder: TypeAlias = Callable[[Any], object]
+_Wrapper: TypeAlias = Callable[[Encoder, object], object]  # is called in place of the encoder
 
-# What these options decode is encoded to the same bytes again, under any options.
+# What these options decode is encoded to the same bytes again.
 LOSSLESS = CodecOptions(RawBSONDocument, datetime_conversion=DatetimeConversion.DATETIME_MS)
 
 
@@ -29,13 +30,37 @@ def has_encoders(codec: CodecOptions[Any]) -> bool:
     return bool(registry._encoder_map) or registry._fallback_encoder is not None
 
 
-def writing_with(collection: AnyCollection, registry: TypeRegistry) -> AnyCollection:
-    """Return a copy of a collection whose updates and deletes are encoded with a registry."""
-    twin = object.__new__(type(collection))  # `with_options` would drop a subclass
-    vars(twin).update(vars(collection))
-    codec = collection._write_response_codec_options
-    twin._write_response_codec_options = codec.with_options(type_registry=registry)
-    return twin
+def with_wrapped_encoders(codec: CodecOptions[Any], wrapper: _Wrapper) -> CodecOptions[Any]:
+    """Return options that pass each custom value, and its encoder, to a function."""
+    registry = copy.copy(codec.type_registry)
+    _wrap_encoders(registry, wrapper)
+    return codec.with_options(type_registry=registry)
+
+
+def _wrap_encoders(registry: TypeRegistry, wrapper: _Wrapper) -> None:
+    registry._encoder_map = {
+        python_type: partial(wrapper, encoder)
+        for python_type, encoder in registry._encoder_map.items()
+    }
+    if registry._fallback_encoder is not None:
+        registry._fallback_encoder = partial(wrapper, registry._fallback_encoder)
+
+
+class EncodingConnection:
+    """Stands in for the driver's connection, and encodes its commands with another registry."""
+
+    def __init__(self, conn: Any, registry: TypeRegistry) -> None:
+        self._wrapped_connection = conn
+        self._type_registry = registry
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._wrapped_connection, name)
+
+    def command(self, *args: Any, **kwargs: Any) -> Any:
+        """Run a command; the async client returns an awaitable."""
+        if (codec := kwargs.get("codec_options")) is not None:
+            kwargs["codec_options"] = codec.with_options(type_registry=self._type_registry)
+        return self._wrapped_connection.command(*args, **kwargs)
 
 
 class SharedEncoders:
@@ -52,48 +77,76 @@ class SharedEncoders:
 
     @cached_property
     def for_preview(self) -> CodecOptions[Any]:
-        """Options that keep the encoded form of each custom value for the driver."""
-        previews: _Previews = {}
-        registry = self.for_driver
-        registry._encoder_map = {
-            python_type: partial(_hand_over, previews, encoder)
-            for python_type, encoder in registry._encoder_map.items()
-        }
-        if registry._fallback_encoder is not None:
-            registry._fallback_encoder = partial(_hand_over, previews, registry._fallback_encoder)
-        previewing = TypeRegistry(fallback_encoder=partial(_preview, previews, self._codec))
-        return self._codec.with_options(type_registry=previewing)
+        """Options whose encoders keep their results for the driver."""
+        previews = _Previews(self._codec)
+        _wrap_encoders(self.for_driver, previews.hand_over)
+        return with_wrapped_encoders(self._codec, previews.preview)
 
 
 @dataclass(slots=True)
-class _Preview:
-    """A custom value as BSON, which is compact, and which its encoder can no longer change."""
+class _Call:
+    """A finished call of an encoder."""
 
     value: object  # keeps its `id` from being reused
-    encoded: bytes | Exception  # after an error, a second call might succeed with what is left
+    result: object = None
+    encoded: bytes | None = None  # in place of `result`
+    error: Exception | None = None  # a second call might succeed with the rest of the value
 
-    def result(self) -> object:
-        if isinstance(self.encoded, Exception):
-            raise self.encoded
-        return RawBSONDocument(self.encoded, LOSSLESS)["value"]
+    def outcome(self) -> object:
+        if self.error is not None:
+            raise self.error
+        if self.encoded is not None:
+            return RawBSONDocument(self.encoded, LOSSLESS)["result"]
+        return self.result
 
 
-_Previews: TypeAlias = dict[int, _Preview]  # by the `id` of the value
+class _Previews:
+    """The calls whose outcome the driver has yet to get."""
 
+    def __init__(self, codec: CodecOptions[Any]) -> None:
+        self._plain_codec = codec.with_options(type_registry=TypeRegistry(fallback_encoder=_reject))
+        self._calls: dict[tuple[int, int], _Call] = {}  # by the `id`s of encoder and value
 
-def _preview(previews: _Previews, codec: CodecOptions[Any], value: object) -> object:
-    """Return what the driver will get for a value."""
-    if id(value) not in previews:
-        encoded: bytes | Exception
+    def preview(self, encoder: Encoder, value: object) -> object:
+        """Return what the driver will get for a value."""
+        key = id(encoder), id(value)
+        if key not in self._calls:
+            try:
+                self._calls[key] = self._record(value, encoder(value))
+            except Exception as exc:  # noqa: BLE001 - `outcome` raises it
+                self._calls[key] = _Call(value, error=exc)
+        return self._calls[key].outcome()
+
+    def hand_over(self, encoder: Encoder, value: object) -> object:
+        """Encode for the driver. A preview serves once, since the next call's result may differ."""
+        call = self._calls.pop((id(encoder), id(value)), None)
+        return encoder(value) if call is None else call.outcome()
+
+    def _record(self, value: object, result: object) -> _Call:
+        """Keep a result as it is now, because the encoder may fill the same container again.
+
+        As BSON, it takes a fraction of the memory. Custom values in it need their own previews.
+        """
+        if not isinstance(result, list | tuple | Mapping):
+            return _Call(value, result)
         try:
-            encoded = bson.encode({"value": value}, codec_options=codec)
-        except Exception as exc:  # noqa: BLE001 - `result` raises it
-            encoded = exc
-        previews[id(value)] = _Preview(value, encoded)
-    return previews[id(value)].result()
+            encoded = bson.encode({"result": result}, codec_options=self._plain_codec)
+        except _CustomValueError:
+            return _Call(value, _copy_containers(result))
+        return _Call(value, encoded=encoded)
 
 
-def _hand_over(previews: _Previews, encoder: Callable[[Any], object], value: object) -> object:
-    """Encode for the driver. A preview serves once, since the next call's result may differ."""
-    preview = previews.pop(id(value), None)
-    return encoder(value) if preview is None else preview.result()
+class _CustomValueError(Exception):
+    """A value needs one of the application's encoders."""
+
+
+def _reject(_value: object) -> NoReturn:
+    raise _CustomValueError
+
+
+def _copy_containers(value: object) -> object:
+    if isinstance(value, list | tuple):
+        return [_copy_containers(part) for part in value]
+    if isinstance(value, Mapping) and not isinstance(value, RawBSONDocument):
+        return {name: _copy_containers(part) for name, part in value.items()}
+    return value

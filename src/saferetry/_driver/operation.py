@@ -7,7 +7,7 @@ from functools import partial
 from types import MethodType
 from typing import Any, NoReturn
 
-from bson.codec_options import CodecOptions
+from bson.codec_options import CodecOptions, TypeRegistry
 from bson.errors import BSONError
 from pymongo.asynchronous.collection import AsyncCollection
 from pymongo.collection import Collection
@@ -19,7 +19,7 @@ from saferetry._base.steps import Steps
 from saferetry._driver.backend import backend_of
 from saferetry._driver.bulk import Bulk, ClientBulk, CollectionBulk, Namespace
 from saferetry._driver.closures import captured, rebind
-from saferetry._driver.encoders import SharedEncoders, has_encoders, writing_with
+from saferetry._driver.encoders import EncodingConnection, SharedEncoders, has_encoders
 from saferetry._driver.removal import (
     Removal,
     removal_by_bulk,
@@ -50,6 +50,13 @@ class _Sender:
     def send(self, *arguments: Any) -> Any:
         self.was_called = True
         return self._send(*arguments)
+
+    def encode_with(self, registry: TypeRegistry) -> None:
+        """Make a write of one command use another registry than that of its collection."""
+        send = self._send
+        self._send = lambda session, conn, is_retryable: send(
+            session, EncodingConnection(conn, registry), is_retryable
+        )
 
 
 class Operation:
@@ -225,10 +232,8 @@ class Operation:
         if not has_encoders(codec):
             return
         self._encoders = SharedEncoders(codec)
-        if self.bulk is not None:
-            self.bulk.encode_with(self._encoders.for_driver)
-        else:
-            rebind(self._closure, "self", writing_with(self.collection, self._encoders.for_driver))
+        sender = self._sender if self.bulk is None else self.bulk
+        sender.encode_with(self._encoders.for_driver)
 
     def detach_collation(self) -> None:
         """Copy the collation, which the driver adds after an observer has seen the command."""

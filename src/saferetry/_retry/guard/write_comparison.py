@@ -19,10 +19,11 @@ from typing import Any
 
 import bson
 from bson import ObjectId
-from bson.codec_options import CodecOptions, TypeEncoder, TypeRegistry
+from bson.codec_options import CodecOptions
 
 from saferetry._base import clock
 from saferetry._driver.bulk import WriteOperation
+from saferetry._driver.encoders import Encoder, has_encoders, with_wrapped_encoders
 from saferetry._driver.operation import CODEC_ERRORS
 from saferetry._driver.types import Document
 
@@ -283,22 +284,11 @@ def _sparing_iterators(codec: CodecOptions[Any]) -> CodecOptions[Any]:
     would repeat it without those items. An iterator's content is therefore unknown, and equals
     nothing.
     """
-    registry = codec.type_registry
-    fallback = registry.fallback_encoder
-    harmless = [
-        each
-        for each in registry.codecs
-        if not (isinstance(each, TypeEncoder) and issubclass(each.python_type, Iterator))
-    ]
-    if fallback is None and harmless == registry.codecs:
-        return codec
+    return with_wrapped_encoders(codec, _unless_iterator) if has_encoders(codec) else codec
 
-    def encode(value: object) -> object:
-        if isinstance(value, Iterator):
-            return ObjectId()
-        return value if fallback is None else fallback(value)
 
-    return codec.with_options(type_registry=TypeRegistry(harmless, encode))
+def _unless_iterator(encoder: Encoder, value: object) -> object:
+    return ObjectId() if isinstance(value, Iterator) else encoder(value)
 
 
 def _digest(value: object, codec: CodecOptions[Any]) -> bytes:
