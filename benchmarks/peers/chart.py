@@ -16,6 +16,11 @@ EXACTLY_ONCE = "#00684a"
 AT_LEAST_ONCE = "#a9b4bb"
 
 
+def rounded(rate: float) -> str:
+    """Return two significant digits, since further ones differ between rounds."""
+    return f"{float(f'{rate:.2g}'):,.0f}"
+
+
 def draw(report: dict[str, Any]) -> Figure:
     """Return a bar for each variant, in one panel for each network."""
     results = [each for each in report["results"] if each["workload"] == WORKLOAD]
@@ -28,7 +33,7 @@ def draw(report: dict[str, Any]) -> Figure:
     panels = figure.subplots(ncols=len(networks), sharex=True, sharey=True)
     for panel, network in zip(panels, networks, strict=True):
         rates = [each["messages_per_second"][network] for each in results]
-        panel.bar_label(panel.barh(names, rates, color=colours), fmt="{:,.0f}", padding=3)
+        panel.bar_label(panel.barh(names, rates, color=colours), fmt=rounded, padding=3)
         panel.set_title(network.capitalize(), loc="left", fontsize="medium")
         panel.margins(x=0.2)
         panel.tick_params(left=False, bottom=False, labelbottom=False)
