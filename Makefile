@@ -83,6 +83,8 @@ PINNED := --constraint constraints.txt
 PIP_INSTALL := $(BIN)/python -m pip install $(PIP_OPTIONS) $(PINNED)
 # For another version of a package than the pinned one.
 PIP_INSTALL_UNPINNED := $(BIN)/python -m pip install $(PIP_OPTIONS)
+# The wheel's venv serves one run, which imports few of its modules.
+PIP_INSTALL_FOR_WHEEL := $(BIN)/python -I -m pip --python .out/venv install $(PIP_OPTIONS) $(PINNED) --no-compile
 PINNED_EXTRAS := cli kafka lab prometheus pydantic testing
 PINNED_GROUPS := agents build chart coverage dev docs ecosystem greenlets pyright examples/order_service/pyproject.toml:dev
 PARALLEL = --numprocesses $(WORKERS) --dist loadgroup
@@ -108,7 +110,7 @@ export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help help-all mongod kafka agents demo check check-tests test test-static test-main test-slow test-slow-list test-real-time test-client test-rolling release-check test-fast test-python test-slices test-kafka test-upgrade compare chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak soak-client soak-worker driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
+.PHONY: help help-all mongod kafka agents demo check check-tests collect preflight test test-static test-main test-slow test-slow-list test-real-time test-client test-rolling release-check test-fast test-python test-slices test-kafka test-upgrade compare chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak soak-client soak-worker driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
 .DELETE_ON_ERROR:
 
 help:
@@ -154,6 +156,15 @@ check-tests: $(VENV)/.dev
 	@mkdir -p .out && grep '^tests/' tests/check.txt > .out/check.txt
 	$(BIN)/pytest --quiet --exitfirst --timeout 20 -o faulthandler_timeout=28 -o faulthandler_exit_on_timeout=true \
 		@.out/check.txt $(PYTEST_ARGS)
+
+# Collecting all tests also compiles them, which each worker of a first run would otherwise do.
+collect: $(VENV)/.dev
+	$(BIN)/pytest --collect-only --quiet --quiet
+	$(MAKE) --no-print-directory check-tests PYTEST_ARGS="--collect-only --quiet"
+
+# CI's work that uses one core at a time. Nothing is installed into $(VENV) meanwhile.
+preflight: mongod $(VENV)/.docs
+	$(MAKE) --no-print-directory --keep-going $(SIDE_BY_SIDE) example collect lint docs
 
 # pytest comes last, so that its closing line is the last thing seen.
 test: test-static test-main
@@ -280,8 +291,8 @@ packages: $(VENV)/.dev
 	rm -rf .out/dist .out/venv
 	PIP_CONSTRAINT=constraints.txt $(BIN)/python -m build --quiet --outdir .out/dist .
 	$(BIN)/twine check --strict .out/dist/*
-	$(BIN)/python -m venv .out/venv
-	.out/venv/bin/python -m pip install $(PIP_OPTIONS) $(PINNED) .out/dist/*.whl
+	$(BIN)/python -m venv --without-pip .out/venv
+	$(PIP_INSTALL_FOR_WHEEL) .out/dist/*.whl
 	.out/venv/bin/python -I -c 'import importlib.resources as r, saferetry; assert r.files("saferetry").joinpath("py.typed").is_file()'
 
 # In the wheel's venv, so the example sees only what a user would install.
@@ -290,7 +301,7 @@ example: WHEEL_PYTHON := $(abspath .out/venv)/bin/python -I
 # Without this variable, its launcher asks PyPI for its newest version.
 example: export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 example: mongod packages
-	$(BIN)/python -I -m pip --python .out/venv install $(PIP_OPTIONS) $(PINNED) \
+	$(PIP_INSTALL_FOR_WHEEL) \
 		"$$(echo .out/dist/*.whl)[cli,kafka,lab,prometheus,pydantic,testing]" --group examples/order_service/pyproject.toml:dev \
 		--group pyright
 	cd examples/order_service && $(WHEEL_PYTHON) -m mypy --strict orders tests
@@ -420,8 +431,11 @@ bench-chart: $(VENV)/.pip
 	$(BIN)/python -m pip --python .out/chart install $(PIP_OPTIONS) $(PINNED) --group chart
 	.out/chart/bin/python -m benchmarks.peers.chart .out/peers.json docs/peers.svg
 
-docs: $(VENV)/.dev
-	$(PIP_INSTALL) --group docs
+$(VENV)/.docs: $(VENV)/.dev
+	$(PIP_INSTALL) --no-compile --group docs
+	touch $@
+
+docs: $(VENV)/.docs
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 # The report follows a failed test too. The tests' child processes are measured unless they are killed.

@@ -176,7 +176,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if unavailable:
         deselected = [item for item in items if any(map(item.get_closest_marker, unavailable))]
         config.hook.pytest_deselected(items=deselected)
-        items[:] = [item for item in items if item not in deselected]
+        excluded = set(deselected)
+        items[:] = [item for item in items if item not in excluded]
 
 
 def pytest_collectstart() -> None:
