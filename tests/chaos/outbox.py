@@ -93,10 +93,12 @@ def _broker_faults(cluster: KraftCluster) -> list[Fault]:
 def outbox_servers(topology: str, brokers: int = 1, *, is_short: bool = False) -> Iterator[Run]:
     """Start the servers for any number of runs. In a short one, only a broker is killed."""
     cluster = KraftCluster(brokers, _PATIENT_HEARTBEATS)
+    # A coordinator's failover can outlast any heartbeat interval. The relay joins no group.
+    uses_new_protocol = HAS_CONSUMER_PROTOCOL and brokers == 1
     settings = {
         "bootstrap.servers": cluster.address,
         "reconnect.backoff.max.ms": 1_000,
-        **({"group.protocol": "consumer"} if HAS_CONSUMER_PROTOCOL else _CLASSIC_PROTOCOL),
+        **({"group.protocol": "consumer"} if uses_new_protocol else _CLASSIC_PROTOCOL),
     }
 
     def run(mode: str, messages: int, process_faults: Sequence[Fault]) -> tuple[Report, Damage]:
