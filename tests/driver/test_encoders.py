@@ -10,18 +10,21 @@ from decimal import Decimal
 from types import SimpleNamespace
 
 import pytest
+import wrapt
 from bson import SON, Binary, Code, DBRef, Decimal128, Int64
-from bson.codec_options import TypeCodec, TypeEncoder, TypeRegistry
+from bson.codec_options import CodecOptions, TypeCodec, TypeEncoder, TypeRegistry
 from bson.raw_bson import DEFAULT_RAW_BSON_OPTIONS
 from pymongo import DeleteMany, UpdateMany
 from pymongo.errors import (
     AutoReconnect,
     BulkWriteError,
+    DuplicateKeyError,
     InvalidOperation,
     ServerSelectionTimeoutError,
 )
 
 from saferetry._demo.ports import reserve_port
+from saferetry._retry.guard import write_comparison
 from saferetry.errors import RetryRefusedError
 from tests.support.driving import done
 
@@ -41,6 +44,17 @@ class RowsEncoder(TypeEncoder):
 
     def transform_python(self, value):
         return list(value)
+
+
+class Secret(wrapt.ObjectProxy):
+    """It passes for what it wraps, except with `type`."""
+
+
+class SecretEncoder(TypeEncoder):
+    python_type = Secret
+
+    def transform_python(self, value):
+        return "redacted"
 
 
 class DecimalCodec(TypeCodec):
@@ -137,6 +151,11 @@ class TestUpdate:
         await done(update(orders, {"$set": {"v": [Rows([Decimal(1)]), Rows("a"), Rows("b")]}}))
         assert store.values("v")[0] == [{"items": [each]} for each in (Decimal128("1"), "a", "b")]
 
+    async def test_proxy_of_a_list_gets_its_encoder(self, store, update):
+        orders = await orders_after_failures(store, TypeRegistry([SecretEncoder()], vars))
+        await done(update(orders, {"$set": {"v": SimpleNamespace(pins=Secret([1234]))}}))
+        assert store.values("v") == [{"pins": "redacted"}] * 3
+
     async def test_error_halfway_through_a_value_is_raised(self, store, update):
         orders = await orders_after_failures(store, LISTS)
         with pytest.raises(ValueError, match="invalid literal"):
@@ -152,6 +171,31 @@ class TestUpdate:
             with pytest.raises(error):
                 await done(update(orders, {"$inc": {"n": Decimal(1)}}))
         assert registry == TypeRegistry([codec], list)
+
+
+@pytest.mark.parametrize("insert", ["insert_one", "insert_many"])
+async def test_proxy_of_a_list_gets_its_encoder_in_a_handler(service, insert):
+    codec = CodecOptions(type_registry=TypeRegistry([SecretEncoder()]))
+    service.plain_db.taken.insert_one({"_id": 1})
+
+    @service.once()
+    async def handle(key):
+        document = {"v": Secret([1234])}
+        write = getattr(service.db.get_collection("c", codec), insert)
+        await done(write(document if insert == "insert_one" else [document]))
+        with pytest.raises(DuplicateKeyError):  # the first write is then replayed
+            await service.insert(1, "taken")
+
+    await done(handle("k"))
+    assert service.stored("v") == ["redacted"]
+
+
+async def test_filter_for_another_collection_is_not_encoded_early(store, monkeypatch):
+    orders = await orders_after_failures(store, LISTS)
+    digested = []
+    monkeypatch.setattr(write_comparison, "_digest", lambda value, _: digested.append(value))
+    await done(orders.archive.delete_many({"_id": {"$in": Rows([0])}}))
+    assert digested == []
 
 
 async def test_stored_bytes_are_those_of_plain_pymongo(store):

@@ -30,6 +30,11 @@ def has_encoders(codec: CodecOptions[Any]) -> bool:
     return bool(registry._encoder_map) or registry._fallback_encoder is not None
 
 
+def has_own_encoder(value: object, codec: CodecOptions[Any]) -> bool:
+    """Return whether the application has registered an encoder for a value's class."""
+    return type(value) in codec.type_registry._encoder_map
+
+
 def with_wrapped_encoders(codec: CodecOptions[Any], wrapper: _Wrapper) -> CodecOptions[Any]:
     """Return options that pass each custom value, and its encoder, to a function."""
     registry = copy.copy(codec.type_registry)
@@ -127,7 +132,7 @@ class _Previews:
 
         As BSON, it takes a fraction of the memory. Custom values in it need their own previews.
         """
-        if not isinstance(result, list | tuple | Mapping):
+        if not issubclass(type(result), list | tuple | Mapping):
             return _Call(value, result)
         try:
             encoded = bson.encode({"result": result}, codec_options=self._plain_codec)
@@ -144,9 +149,10 @@ def _reject(_value: object) -> NoReturn:
     raise _CustomValueError
 
 
-def _copy_containers(value: object) -> object:
-    if isinstance(value, list | tuple):
+def _copy_containers(value: Any) -> object:
+    kind = type(value)  # a proxy of a container can have an encoder, but would pass `isinstance`
+    if issubclass(kind, list | tuple):
         return [_copy_containers(part) for part in value]
-    if isinstance(value, Mapping) and not isinstance(value, RawBSONDocument):
+    if issubclass(kind, Mapping) and not issubclass(kind, RawBSONDocument):
         return {name: _copy_containers(part) for name, part in value.items()}
     return value

@@ -22,7 +22,7 @@ from pymongo.write_concern import WriteConcern
 
 from saferetry._base import backoff, clock
 from saferetry._base.steps import Sleep, Steps
-from saferetry._driver.bulk import WriteOperation
+from saferetry._driver.bulk import Namespace, WriteOperation
 from saferetry._driver.connection import Connection
 from saferetry._driver.operation import Operation
 from saferetry._driver.session import mark_dirty
@@ -59,6 +59,7 @@ class AbandonedCopy:
 
     send: Send
     caller: Caller
+    namespaces: set[Namespace]
     write_concern: WriteConcern  # a weaker one can succeed while the copy awaits replication
     size: int  # in statements
     filters: bytes  # a digest, which rules out most other writes cheaply
@@ -93,8 +94,17 @@ def remember(
             copies.pop(older, None)
     writes, bounds, filters = _split_off_bounds(writes, operation.codec_options)
     statements = FailedStatements(writes, let, operation.codec_options, started)
-    concern = operation.write_concern
-    copies[AbandonedCopy(send, Caller(), concern, len(writes), filters, statements, bounds)] = None
+    copy = AbandonedCopy(
+        send=send,
+        caller=Caller(),
+        namespaces={write.namespace for write in writes},
+        write_concern=operation.write_concern,
+        size=len(writes),
+        filters=filters,
+        statements=statements,
+        bounds=bounds,
+    )
+    copies[copy] = None
     if operation.session is not None:
         mark_dirty(operation.session)  # or its next user would be taken for the copy
 
@@ -114,14 +124,22 @@ def check_not_repeated(
     addresses = {connection.address}
     if connection.is_mongos:
         addresses.update(server.address for server in servers_of(operation.client))
-    writes, bounds, filters = _split_off_bounds(writes, operation.preview_codec)
-    earlier = [
+    namespaces = {write.namespace for write in writes}
+    suspects = [
         copy
         for copy in copies.copy()
-        if copy.filters == filters
+        if copy.namespaces == namespaces
         and copy.caller.is_current
         and copy.write_concern == operation.write_concern
         and copy.send.address in addresses
+    ]
+    if not suspects:
+        return
+    writes, bounds, filters = _split_off_bounds(writes, operation.preview_codec)
+    earlier = [
+        copy
+        for copy in suspects
+        if copy.filters == filters
         and _none_has_fallen(copy.bounds, bounds)
         and copy.statements.are_repeated_by(writes, let, operation.preview_codec)
     ]

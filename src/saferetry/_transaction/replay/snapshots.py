@@ -17,7 +17,7 @@ from bson.codec_options import CodecOptions
 from bson.errors import InvalidBSON
 from bson.raw_bson import RawBSONDocument
 
-from saferetry._driver.encoders import LOSSLESS
+from saferetry._driver.encoders import LOSSLESS, has_own_encoder
 from saferetry._driver.types import Document
 from saferetry._values.serialization import SCALAR_TYPES
 
@@ -63,10 +63,11 @@ def _copy(value: Any, codec: CodecOptions[Any]) -> Any:
         return copy
     if type(value) in _IMMUTABLE:
         return value
-    if isinstance(value, (list, tuple)):
-        return [part if type(part) in _IMMUTABLE else _copy(part, codec) for part in value]
-    if isinstance(value, Mapping) and not isinstance(value, RawBSONDocument):
-        return {name: _copy(part, codec) for name, part in value.items()}
+    if not has_own_encoder(value, codec):  # a proxy of a container can have one
+        if isinstance(value, (list, tuple)):
+            return [part if type(part) in _IMMUTABLE else _copy(part, codec) for part in value]
+        if isinstance(value, Mapping) and not isinstance(value, RawBSONDocument):
+            return {name: _copy(part, codec) for name, part in value.items()}
     return RawBSONDocument(bson.encode({"value": value}, codec_options=codec), LOSSLESS)["value"]
 
 
