@@ -13,6 +13,7 @@ import pytest
 import wrapt
 from bson import SON, Binary, Code, DBRef, Decimal128, Int64
 from bson.codec_options import CodecOptions, TypeCodec, TypeEncoder, TypeRegistry
+from bson.errors import InvalidDocument
 from bson.raw_bson import DEFAULT_RAW_BSON_OPTIONS
 from pymongo import DeleteMany, UpdateMany
 from pymongo.errors import (
@@ -140,8 +141,9 @@ class TestUpdate:
         await done(update(orders, {"$set": {"v": [next_number] * 3}}))
         assert store.values("v") == [[0, 1, 2]] * 3
 
-    async def test_encoder_may_reuse_its_result(self, store, update):
-        result = SON(items=[])
+    @pytest.mark.parametrize("container", [SON, wrapt.ObjectProxy])
+    async def test_encoder_may_reuse_its_result(self, store, update, container):
+        result = container({"items": []})
 
         def encode(rows):
             result["items"][:] = rows
@@ -155,6 +157,18 @@ class TestUpdate:
         orders = await orders_after_failures(store, TypeRegistry([SecretEncoder()], vars))
         await done(update(orders, {"$set": {"v": SimpleNamespace(pins=Secret([1234]))}}))
         assert store.values("v") == [{"pins": "redacted"}] * 3
+
+    async def test_invalid_result_raises_the_drivers_own_error(self, store, update):
+        registry = TypeRegistry(fallback_encoder=lambda _: {1: 2})
+        messages = set()
+        for orders in (
+            await orders_after_failures(store, registry),
+            store.plain_orders(type_registry=registry),
+        ):
+            with pytest.raises(InvalidDocument) as raised:
+                await done(update(orders, {"$set": {"v": object}}))
+            messages.add(str(raised.value))
+        assert len(messages) == 1
 
     async def test_error_halfway_through_a_value_is_raised(self, store, update):
         orders = await orders_after_failures(store, LISTS)

@@ -15,6 +15,7 @@ from typing import Any, NoReturn, TypeAlias
 
 import bson
 from bson.codec_options import CodecOptions, DatetimeConversion, TypeRegistry
+from bson.errors import InvalidDocument
 from bson.raw_bson import RawBSONDocument
 
 Encoder: TypeAlias = Callable[[Any], object]
@@ -109,7 +110,7 @@ class _Previews:
     """The calls whose outcome the driver has yet to get."""
 
     def __init__(self, codec: CodecOptions[Any]) -> None:
-        self._plain_codec = codec.with_options(type_registry=TypeRegistry(fallback_encoder=_reject))
+        self._plain_codec = with_wrapped_encoders(codec, _reject)
         self._calls: dict[tuple[int, int], _Call] = {}  # by the `id`s of encoder and value
 
     def preview(self, encoder: Encoder, value: object) -> object:
@@ -132,27 +133,33 @@ class _Previews:
 
         As BSON, it takes a fraction of the memory. Custom values in it need their own previews.
         """
-        if not issubclass(type(result), list | tuple | Mapping):
+        if not _is_array(result) and not self._is_document(result):
             return _Call(value, result)
         try:
             encoded = bson.encode({"result": result}, codec_options=self._plain_codec)
-        except _CustomValueError:
-            return _Call(value, _copy_containers(result))
+        except (_CustomValueError, InvalidDocument):  # the driver reports the latter itself
+            return _Call(value, self._copy_containers(result))
         return _Call(value, encoded=encoded)
+
+    def _copy_containers(self, value: Any) -> object:
+        if _is_array(value):
+            return [self._copy_containers(part) for part in value]
+        if self._is_document(value) and not isinstance(value, RawBSONDocument):
+            return {name: self._copy_containers(part) for name, part in value.items()}
+        return value
+
+    def _is_document(self, value: object) -> bool:
+        return isinstance(value, Mapping) and not has_own_encoder(value, self._plain_codec)
+
+
+def _is_array(value: object) -> bool:
+    """A proxy of a list passes `isinstance`, but the driver gives it to an encoder."""
+    return issubclass(type(value), list | tuple)
 
 
 class _CustomValueError(Exception):
     """A value needs one of the application's encoders."""
 
 
-def _reject(_value: object) -> NoReturn:
+def _reject(_encoder: Encoder, _value: object) -> NoReturn:
     raise _CustomValueError
-
-
-def _copy_containers(value: Any) -> object:
-    kind = type(value)  # a proxy of a container can have an encoder, but would pass `isinstance`
-    if issubclass(kind, list | tuple):
-        return [_copy_containers(part) for part in value]
-    if issubclass(kind, Mapping) and not issubclass(kind, RawBSONDocument):
-        return {name: _copy_containers(part) for name, part in value.items()}
-    return value

@@ -63,11 +63,11 @@ def _copy(value: Any, codec: CodecOptions[Any]) -> Any:
         return copy
     if type(value) in _IMMUTABLE:
         return value
-    if not has_own_encoder(value, codec):  # a proxy of a container can have one
-        if isinstance(value, (list, tuple)):
-            return [part if type(part) in _IMMUTABLE else _copy(part, codec) for part in value]
-        if isinstance(value, Mapping) and not isinstance(value, RawBSONDocument):
-            return {name: _copy(part, codec) for name, part in value.items()}
+    # A proxy of a list passes `isinstance` too.
+    if isinstance(value, (list, tuple)) and not has_own_encoder(value, codec):
+        return [part if type(part) in _IMMUTABLE else _copy(part, codec) for part in value]
+    if isinstance(value, Mapping) and not isinstance(value, RawBSONDocument):
+        return {name: _copy(part, codec) for name, part in value.items()}
     return RawBSONDocument(bson.encode({"value": value}, codec_options=codec), LOSSLESS)["value"]
 
 
