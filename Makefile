@@ -67,6 +67,8 @@ WORKERS ?= 6
 FEW_WORKERS ?= 2
 # The tests that `make pytest` selects, and that `make test` and `make test-slow` share.
 MARKS ?= not slice and (both_runners or not async_twin)
+# The tests that `make test` leaves to `make test-slow`.
+LEFT_OUT ?= slow or real_time
 AND_MARKS = $(if $(MARKS), and ($(MARKS)))
 KAFKA_MARKS ?= kafka
 NEXT_PYMONGO ?= pymongo
@@ -173,7 +175,7 @@ test-static: mongod
 	$(MAKE) --no-print-directory $(SIDE_BY_SIDE) lint packages
 
 test-main: mongod
-	$(MAKE) --no-print-directory pytest MARKS="not slow and not real_time$(AND_MARKS)"
+	$(MAKE) --no-print-directory pytest MARKS="not ($(LEFT_OUT))$(AND_MARKS)"
 
 test-slow: test-slow-list test-real-time
 
