@@ -11,14 +11,12 @@ the attempt has read or written, and so does a proxy, which need not show its ta
 
 from __future__ import annotations
 
-import copyreg
 import threading
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Mapping
 from enum import Enum
-from itertools import chain
 from pathlib import PurePath
-from types import FunctionType, SimpleNamespace
+from types import FunctionType
 from typing import Any
 from uuid import UUID
 
@@ -26,15 +24,14 @@ from bson import ObjectId
 from pymongo.common import BaseObject
 
 from saferetry._base.clock import DATE_TYPES
-from saferetry._values.models import is_mere_model_class
-from saferetry._values.objects import (
+from saferetry._base.objects import (
     CONTAINERS,
+    content_of,
     dict_of,
-    items_of,
-    native_base_of,
     pairs_of,
     slots_of,
 )
+from saferetry._values.models import is_mere_model_class
 from saferetry._values.protobuf import is_protobuf
 from saferetry._values.serialization import SCALAR_TYPES
 
@@ -138,7 +135,7 @@ def _state_of(owner: Any) -> _State | None:
         if kind is list or kind is set:
             return (), tuple(owner)
         if kind in CONTAINERS:
-            return (), tuple(_content_of(owner))
+            return (), tuple(content_of(owner))
         if kind in _IMMUTABLE or issubclass(kind, PurePath):  # a path fills caches
             return (), ()
         is_mere_model = is_mere_model_class(kind)
@@ -148,34 +145,10 @@ def _state_of(owner: Any) -> _State | None:
             return (kind,), (message.SerializePartialToString(deterministic=True),)
         slots, attributes = slots_of(owner), dict_of(owner)
         attributes = attributes.copy() if type(attributes) is dict else dict(pairs_of(attributes))
-        content = () if is_mere_model else _content_of(owner)
+        content = () if is_mere_model else content_of(owner)
         return (kind, *slots, *attributes), (*attributes.values(), *slots.values(), *content)
     except Exception:  # noqa: BLE001 - a built-in class hides it, or another thread is changing it
         return None
-
-
-def _content_of(owner: Any) -> list[object]:
-    """Return what an object holds by virtue of its built-in base class."""
-    kind: type = type(owner)
-    base: Any = native_base_of(kind)
-    if base in (object, SimpleNamespace):
-        return []
-    if issubclass(base, dict) and base.__module__ in ("builtins", "collections"):
-        return list(chain.from_iterable(pairs_of(owner)))
-    if base in CONTAINERS:
-        return items_of(owner)
-    # Only the protocol for copying shows the state of an object such as a `bytearray`.
-    reduce = copyreg.dispatch_table.get(kind)
-    return list(_flatten(reduce(owner) if reduce else base.__reduce_ex__(owner, 4)))
-
-
-def _flatten(value: Any) -> Iterator[object]:
-    if type(value) in (tuple, list, dict):
-        yield len(value)
-        for item in value.items() if type(value) is dict else value:
-            yield from _flatten(item)
-    else:
-        yield value
 
 
 def _differs(owner: object, before: _State | None) -> bool:

@@ -43,11 +43,11 @@ from types import (
 )
 from typing import Any, NamedTuple, NoReturn
 
+from saferetry._base.objects import CONTAINERS, dict_of, items_of, native_base_of, slots_of
 from saferetry._driver.binding import AmbientTransaction, current_transaction
 from saferetry._identity.messages import is_consumer
 from saferetry._transaction.base import Transaction
 from saferetry._values.models import is_instance
-from saferetry._values.objects import CONTAINERS, dict_of, items_of, native_base_of, slots_of
 from saferetry._values.serialization import LEAF_TYPES
 from saferetry.errors import TransactionUsageError
 

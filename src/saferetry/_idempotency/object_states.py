@@ -15,8 +15,7 @@ from itertools import repeat
 from types import MemberDescriptorType
 from typing import Any
 
-from saferetry._values.models import is_mere_model_class
-from saferetry._values.objects import (
+from saferetry._base.objects import (
     CONTAINERS,
     declared_slots,
     dict_of,
@@ -25,6 +24,7 @@ from saferetry._values.objects import (
     items_of,
     slots_of,
 )
+from saferetry._values.models import is_mere_model_class
 
 _read_attribute = object.__getattribute__
 

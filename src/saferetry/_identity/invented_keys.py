@@ -9,9 +9,9 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+from saferetry._base.objects import has_key, is_attribute_dict
 from saferetry._identity.messages import MESSAGE_FIELDS
 from saferetry._values.copying import DeepCopier
-from saferetry._values.objects import has_key, is_attribute_dict
 
 
 def with_invented_keys(argument: Any) -> Any:

@@ -12,8 +12,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from saferetry._base.kafka_headers import read_headers
+from saferetry._base.objects import has_key, is_attribute_dict
 from saferetry._driver.topology import namespace_of
-from saferetry._values.objects import has_key, is_attribute_dict
 from saferetry._values.serialization import SCALAR_TYPES
 
 _PLAIN_TYPES = SCALAR_TYPES | {dict, list, tuple}

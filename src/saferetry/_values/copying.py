@@ -26,8 +26,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from saferetry._base.kafka_headers import prepare_to_copy
-from saferetry._values.models import is_instance
-from saferetry._values.objects import (
+from saferetry._base.objects import (
     CONTAINERS,
     dict_of,
     hides_dict,
@@ -37,6 +36,7 @@ from saferetry._values.objects import (
     pairs_of,
     slots_of,
 )
+from saferetry._values.models import is_instance
 from saferetry._values.serialization import SCALAR_TYPES
 
 _KNOWN_BASES = (object, SimpleNamespace, dict, OrderedDict, defaultdict, list, set, tuple)

@@ -25,7 +25,7 @@ from pymongo.results import (
     UpdateResult,
 )
 
-from saferetry._values.objects import has_ordinary_dict, native_base_of
+from saferetry._base.objects import has_ordinary_dict, native_base_of
 from saferetry._values.serialization import LEAF_TYPES
 
 WRITE_RESULTS = (

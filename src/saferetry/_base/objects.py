@@ -1,18 +1,20 @@
 """Reads the attributes and items of users' objects from where Python stores them.
 
 That bypasses a class's `__getattr__`, `__iter__` and `items`, which may change the object. Its code
-does run in `has_key`, and for the `__dict__` of a proxy that has none of its own.
+does run in `has_key`, for the `__dict__` of a proxy that has none of its own, and in `content_of`
+if it extends a built-in class other than a container, and has its own rules for copying.
 A class is examined once, so a `cached_property` that is patched in later may go unnoticed.
 """
 
 from __future__ import annotations
 
+import copyreg
 import inspect
 from collections import OrderedDict, deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import lru_cache
-from itertools import islice
-from types import BuiltinFunctionType, GetSetDescriptorType, MemberDescriptorType
+from itertools import chain, islice
+from types import BuiltinFunctionType, GetSetDescriptorType, MemberDescriptorType, SimpleNamespace
 from typing import Any
 
 CONTAINERS = (dict, list, set, tuple, deque)
@@ -132,3 +134,27 @@ def declared_slots(kind: type) -> list[MemberDescriptorType]:
         for member in vars(base).values()
         if type(member) is MemberDescriptorType
     ]
+
+
+def content_of(owner: Any) -> list[object]:
+    """Return what an object holds by virtue of its built-in base class."""
+    kind: type = type(owner)
+    base: Any = native_base_of(kind)
+    if base in (object, SimpleNamespace):
+        return []
+    if issubclass(base, dict) and base.__module__ in ("builtins", "collections"):
+        return list(chain.from_iterable(pairs_of(owner)))
+    if base in CONTAINERS:
+        return items_of(owner)
+    # Only the protocol for copying shows the state of an object such as a `bytearray`.
+    reduce = copyreg.dispatch_table.get(kind)
+    return list(_flatten(reduce(owner) if reduce else base.__reduce_ex__(owner, 4)))
+
+
+def _flatten(value: Any) -> Iterator[object]:
+    if type(value) in (tuple, list, dict):
+        yield len(value)
+        for item in value.items() if type(value) is dict else value:
+            yield from _flatten(item)
+    else:
+        yield value
