@@ -22,6 +22,7 @@ COMMITS = {
     "0.6": "40d0c78",
     "0.7": "82b8c93",
     "0.8": "d023cd5",
+    "0.9": "2184b6b",
 }
 
 uses_deprecated_api = pytest.mark.filterwarnings("ignore:.*docs/upgrading.md")
