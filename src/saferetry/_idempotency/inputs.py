@@ -25,7 +25,7 @@ import operator
 import os
 import sys
 import threading
-from collections import deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from enum import Enum, auto
@@ -55,6 +55,8 @@ from saferetry.errors import TransactionUsageError
 _MAX_DATA = 20_000  # containers and records
 _MAX_PARTS = 300  # objects behind each other object, nearest first
 _SAMPLE = 20  # items of a container among those; the rest count only if these lead to a file
+_LARGE = 100  # items, beyond which a container of data is first checked as a whole
+_MAX_REFERENCES = 100  # that this check follows for each item, on average
 
 _LOCKS = frozenset({type(threading.Lock()), type(threading.RLock())})
 _NO_INPUT = (type, ModuleType, FunctionType, Logger, itertools.count, itertools.cycle)
@@ -124,6 +126,7 @@ class Inputs:
         # These last for the whole call.
         self._spent: dict[int, object] = {}
         self._known_earlier: dict[int, object] = {}
+        self._postponed: list[_Start] = []
         self._shared: set[int] = set()
         self._adapted: dict[int, object] = {}
         self._adapters = ExitStack()
@@ -146,6 +149,7 @@ class Inputs:
             TransactionUsageError: an earlier attempt has used one of their iterators.
         """
         self._attempts_transaction = current_transaction.get()
+        self._known |= {id(each): each for each in _streams_of_forms([*arguments, *requests])}
         passed = _search(self._new_roots(arguments))
         implied = (each._replace(is_passed=False) for each in _search(self._new_roots(requests)))
         for found in itertools.chain(passed, implied):
@@ -166,13 +170,19 @@ class Inputs:
             self._note_shared_files()
 
     def rewind(self) -> None:
-        """Undo the reading of an attempt that was rolled back, or note that it cannot be undone."""
+        """Undo the reading of an attempt that was rolled back, or note that it cannot be undone.
+
+        A partly read file in an ordinary object is left to `prepare_rerun`. Its holder may have
+        read ahead, as a `TarFile` does, and the caller may go on with it after a failed call.
+        """
         self._blocks.close()
-        used = [
-            (start.found.value, start.position)
-            for address, start in self._starts.items()
-            if address not in self._shared and _has_advanced(start)
-        ]
+        used: list[tuple[object, int | None]] = []
+        for address, start in self._starts.items():
+            if address not in self._shared and _has_advanced(start):
+                if start.position and not start.found.is_data and _is_seekable(start.found.value):
+                    self._postponed.append(start)
+                else:
+                    used.append((start.found.value, start.position))
         # A request opens its stream and its uploads when the handler first asks for them.
         used += [
             (found.value, 0)
@@ -183,6 +193,18 @@ class Inputs:
         self._spent |= self._streamed
         self._known_earlier |= self._known
         self._forget_attempt()
+
+    def prepare_rerun(self) -> None:
+        """Rewind all input, including the files that move only for a rerun."""
+        self.rewind()
+        while self._postponed:
+            start = self._postponed.pop()
+            if not _seek(start.found.value, start.position):
+                self._spent[id(start.found.value)] = start.found.value
+
+    def rule_out_rerun(self) -> None:
+        """Leave the files that move only for a rerun where the failed attempt has left them."""
+        self._postponed.clear()
 
     def release(self) -> None:
         """End the call, and leave its input as usable as it would be without saferetry."""
@@ -236,7 +258,8 @@ class Inputs:
         error = TransactionUsageError(
             f"{self._origin} must run again, but an earlier attempt may have read from its "
             f"{type(source).__name__}, which cannot be rewound. Nothing was committed. Read that "
-            "input before the call, and pass bytes or a list"
+            "input before the call, and pass bytes or a list. If it is not the handler's input, "
+            "keep it in an ordinary object or a global, not in a container, dataclass or model"
         )
         transaction = self._attempts_transaction or current_transaction.get()
         if isinstance(transaction, Transaction):
@@ -311,6 +334,14 @@ def requests_of(instance: object) -> list[object]:
 # Finding the input
 
 
+def _streams_of_forms(roots: Iterable[Any]) -> Iterator[object]:
+    """Yield the streams whose form Flask has parsed and kept. A later reader expects no data."""
+    for root in roots:
+        state = dict_of(root) if is_instance(root, "werkzeug.wrappers.request", "Request") else {}
+        if state.get("form") or state.get("files"):
+            yield from (state.get("stream"), root.input_stream)
+
+
 def _search(roots: Iterable[object]) -> Iterator[_Found]:
     """Yield the files, the iterators among the data, and the HTTP messages that need adapting."""
     seen: dict[int, object] = {}
@@ -329,8 +360,40 @@ def _search(roots: Iterable[object]) -> Iterator[_Found]:
             yield from _search_object(value, seen)
         else:
             seen[id(value)] = value
-            items = items_of(value, _MAX_DATA) if role is _Role.CONTAINER else ()
+            items = items_of(value, _MAX_DATA) if role is _Role.CONTAINER else []
+            if len(items) > _LARGE and not _may_hold_input(items):
+                items = []
             pending.extend(_without_leaves([*attributes, *items]))
+
+
+def _may_hold_input(items: list[object]) -> bool:
+    """Check all that the items refer to, level by level, with no loop in Python over objects."""
+    seen: set[int] = set()
+    level, allowance = items, _MAX_REFERENCES * len(items)
+    while 0 < len(level) <= allowance:
+        allowance -= max(len(level), _MAX_REFERENCES)
+        holders = set()
+        for kind in set(map(type, level)) - LEAF_TYPES:
+            example = level[operator.indexOf(map(type, level), kind)]
+            role = _role_of(example)
+            if role in (_Role.FILE, _Role.ITERATOR) or _needs_adapting(example):
+                return True
+            if role is not _Role.NONE:
+                holders.add(kind)
+        if not holders:
+            return False
+        level = _of_classes(holders, level)
+        by_address = dict(zip(map(id, level), level, strict=True))
+        level = list(map(by_address.get, by_address.keys() - seen))
+        seen.update(by_address)
+        if sum(map(len, _of_classes({*CONTAINERS, OrderedDict, defaultdict}, level))) > allowance:
+            return True  # without listing a service's large cache
+        level = gc.get_referents(*level)
+    return bool(level)
+
+
+def _of_classes(kinds: set[type], values: list[object]) -> list[Any]:
+    return list(itertools.compress(values, map(kinds.__contains__, map(type, values))))
 
 
 def _search_object(root: object, seen: dict[int, object]) -> Iterator[_Found]:
@@ -454,7 +517,8 @@ def _is_at_end(file: Any) -> bool:
     """Tell a log or an output buffer from an upload, which is open for writing too."""
     # Without seeking, because another thread may be using it.
     file = _innermost(file)
-    size = len(file.getvalue()) if hasattr(file, "getvalue") else os.fstat(file.fileno()).st_size
+    data = file.buffer if isinstance(file, io.TextIOWrapper) else file
+    size = len(data.getvalue()) if hasattr(data, "getvalue") else os.fstat(file.fileno()).st_size
     return bool(file.tell() >= size)
 
 

@@ -108,6 +108,8 @@ class Invocation:
             return None
         self.restore_arguments()
         self._check_documents()
+        if self._inputs is not None:
+            self._inputs.rule_out_rerun()
         return Fallback(
             identity=self.identity,
             on_failure=self.handler.on_failure,
@@ -125,6 +127,8 @@ class Invocation:
         return {name: snapshot.copy(value) for name, value in self._bound.arguments.items()}
 
     def _begin_attempt(self, *, needs_iterators: bool = True) -> ArgumentSnapshot:
+        if self._inputs is not None:
+            self._inputs.prepare_rerun()
         if self._snapshot is not None:
             self.restore_arguments()
             self._check_documents()

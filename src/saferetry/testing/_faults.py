@@ -166,7 +166,7 @@ def _redeliver(
         cleanup.callback(inputs.release)
         with suppress(_Crash):
             yield lambda: first
-        inputs.rewind()  # the crash is a rollback, although the next delivery is another call
+        inputs.prepare_rerun()  # the crash is a rollback, although another call follows it
         client = observer.client
         if client is None:
             raise ConfigurationError(

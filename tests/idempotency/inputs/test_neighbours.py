@@ -9,6 +9,7 @@ import itertools
 import logging
 import queue
 import socket
+import sys
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
@@ -463,3 +464,47 @@ def test_the_error_that_advises_same_warns_of_input(app):
 
     with pytest.raises(ConfigurationError, match=r"same=.*upload.*read it before the call"):
         store("upload-1", Service())
+
+
+def test_the_refusal_says_where_to_keep_what_is_no_input(run_twice):
+    with pytest.raises(TransactionUsageError, match="keep it in an ordinary object or a global"):
+        run_twice(Record(looping([1, 2])), lambda job: next(job.content))
+
+
+class Row:
+    def __init__(self, content):
+        self.content = content
+
+
+ROWS = pytest.mark.parametrize("row", [dict, Record, Row])
+
+
+@ROWS
+def test_one_file_among_many_rows_is_rewound(run_twice, path, row):
+    with path.open("rb") as file:
+        rows = [row(content=[file if number == 60 else None]) for number in range(150)]
+
+        assert run_twice(Record(rows), lambda _: file.read()) == [SMALL, SMALL]
+
+
+@ROWS
+def test_rows_without_input_cost_no_function_call_each(app, row):
+    @app.once(key="key", same=())
+    def price(key, job):
+        pass
+
+    def count_calls(size):
+        rows = [row(content=[number]) for number in range(size)]
+        job = SimpleNamespace(uncopyable=Service(), rows=rows)
+        events = []
+        previous = sys.getprofile()
+        sys.setprofile(lambda _frame, event, _argument: events.append(event))
+        try:
+            price(random_name("key"), job)
+        finally:
+            sys.setprofile(previous)
+        return events.count("call")
+
+    count_calls(200)  # fills the caches
+
+    assert count_calls(5_200) - count_calls(200) < 5_000
