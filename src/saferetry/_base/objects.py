@@ -11,7 +11,7 @@ from __future__ import annotations
 import copyreg
 import inspect
 from collections import OrderedDict, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import chain, islice
 from types import BuiltinFunctionType, GetSetDescriptorType, MemberDescriptorType, SimpleNamespace
@@ -158,3 +158,11 @@ def _flatten(value: Any) -> Iterator[object]:
             yield from _flatten(item)
     else:
         yield value
+
+
+def are_same(before: Sequence[object], now: Sequence[object], by_value: Container[type]) -> bool:
+    """Compare two states by their members' identity, and only the given classes by value."""
+    return len(before) == len(now) and all(
+        old is new or (type(old) is type(new) and type(old) in by_value and old == new)
+        for old, new in zip(before, now, strict=True)
+    )

@@ -26,6 +26,7 @@ from pymongo.common import BaseObject
 from saferetry._base.clock import DATE_TYPES
 from saferetry._base.objects import (
     CONTAINERS,
+    are_same,
     content_of,
     dict_of,
     pairs_of,
@@ -156,8 +157,4 @@ def _differs(owner: object, before: _State | None) -> bool:
     if before is None or now is None:
         return True
     old, new = ((*shape, *members) for shape, members in (before, now))
-    return len(old) != len(new) or not all(map(_is_same, old, new))
-
-
-def _is_same(old: object, new: object) -> bool:
-    return old is new or (type(old) is type(new) and type(old) in (str, bytes, int) and old == new)
+    return not are_same(old, new, by_value=(str, bytes, int))

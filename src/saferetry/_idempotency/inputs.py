@@ -43,7 +43,14 @@ from types import (
 )
 from typing import Any, NamedTuple, NoReturn
 
-from saferetry._base.objects import CONTAINERS, dict_of, items_of, native_base_of, slots_of
+from saferetry._base.objects import (
+    CONTAINERS,
+    are_same,
+    dict_of,
+    items_of,
+    native_base_of,
+    slots_of,
+)
 from saferetry._driver.binding import AmbientTransaction, current_transaction
 from saferetry._identity.messages import is_consumer
 from saferetry._transaction.base import Transaction
@@ -553,12 +560,8 @@ def _has_been_read(new: object) -> bool:
 
 
 def _has_advanced(start: _Start) -> bool:
-    before, now = start.progress, _progress(start.found.value)
-    return len(before) != len(now) or not all(map(_is_same, before, now))
-
-
-def _is_same(old: object, new: object) -> bool:
-    return old is new or (type(old) is int and type(new) is int and old == new)
+    # A new string is a sign of progress even if it equals the last, as two lines of a file can.
+    return not are_same(start.progress, _progress(start.found.value), by_value=(int,))
 
 
 def _progress(source: object) -> list[object]:

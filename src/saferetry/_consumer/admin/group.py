@@ -9,8 +9,9 @@ from dataclasses import dataclass
 from confluent_kafka import ConsumerGroupType, KafkaException, TopicPartition
 
 from saferetry._consumer.admin.reading import ask_patiently
+from saferetry._consumer.offsets.assignment import keeps_metadata
 from saferetry._kafka import clients
-from saferetry._kafka.cluster import REQUEST_TIMEOUT, Cluster
+from saferetry._kafka.cluster import Cluster
 from saferetry.errors import SafeRetryError
 
 _PROBE_GROUP = "saferetry-probe"
@@ -57,12 +58,8 @@ def drops_metadata(committed: TopicPartition, kafka: Mapping[str, object]) -> bo
 
     This commits the offset for another group, which has no members.
     """
-    probe = TopicPartition(committed.topic, committed.partition, committed.offset, metadata="?")
-    query = TopicPartition(committed.topic, committed.partition)
     try:
         with closing(clients.offsets_client(kafka, _PROBE_GROUP)) as consumer:
-            ask_patiently(lambda: consumer.commit(offsets=[probe], asynchronous=False))
-            (answer,) = consumer.committed([query], timeout=REQUEST_TIMEOUT)
+            return ask_patiently(lambda: keeps_metadata(consumer, committed)) is False
     except KafkaException:
         return False
-    return answer.offset == probe.offset and not answer.metadata

@@ -150,23 +150,27 @@ class StartResolver:
         return True
 
     def _probe_metadata(self, committed: TopicPartition) -> bool | None:
-        """Commit the same offset again to see if the broker stores metadata; None if unknown."""
-        probe = TopicPartition(
-            committed.topic, committed.partition, committed.offset, metadata=_PROBE_METADATA
-        )
-        if not answered(self._consumer.commit(offsets=[probe], asynchronous=False)):
-            return None
-        query = TopicPartition(committed.topic, committed.partition)
-        answers = answered(self._consumer.committed([query], timeout=REQUEST_TIMEOUT))
-        if not answers or answers[0].offset != committed.offset:
-            return None
-        if answers[0].metadata:
-            return True
-        _log.warning(
-            "this broker does not store offset metadata: if a tool moves the group's offset "
-            "forward, the change is ignored"
-        )
-        return False
+        is_kept = keeps_metadata(self._consumer, committed)
+        if is_kept is False:
+            _log.warning(
+                "this broker does not store offset metadata: if a tool moves the group's offset "
+                "forward, the change is ignored"
+            )
+        return is_kept
+
+
+def keeps_metadata(consumer: Consumer, committed: TopicPartition) -> bool | None:
+    """Commit an offset to see if the broker stores its metadata; None if that stays unknown."""
+    probe = TopicPartition(
+        committed.topic, committed.partition, committed.offset, metadata=_PROBE_METADATA
+    )
+    if not answered(consumer.commit(offsets=[probe], asynchronous=False)):
+        return None
+    query = TopicPartition(committed.topic, committed.partition)
+    answers = answered(consumer.committed([query], timeout=REQUEST_TIMEOUT))
+    if not answers or answers[0].offset != committed.offset:
+        return None
+    return bool(answers[0].metadata)
 
 
 def missing_offset(
