@@ -26,8 +26,9 @@ from saferetry._driver.backend import backend_of
 from saferetry._driver.binding import install_binding
 from saferetry._driver.types import AnyClient
 from saferetry._idempotency.batch import BatchInvocation
+from saferetry._idempotency.decorated import DecoratedFunction
 from saferetry._idempotency.executor import fail_without_key, run_once
-from saferetry._idempotency.handler import DecoratedFunction, Exceptions, Handler
+from saferetry._idempotency.handler import Exceptions, Handler
 from saferetry._idempotency.invocation import Invocation
 from saferetry._idempotency.model import Failed, Failure
 from saferetry._idempotency.verdict import Verdict, decide
@@ -184,7 +185,8 @@ class App:
                 collections, the key must distinguish them; a key function can take `self`.
             same: the parameters that must be equal in a repeated call; by default all of them.
                 `errors.KeyReusedError` explains how they are compared.
-            retry_on: the handler's own exceptions after which it is retried with backoff.
+            retry_on: the handler's own exceptions after which it is retried with backoff. They
+                also count inside the `ExceptionGroup` of a task group.
             on_failure: called with a `Failure` instead of raising. Its writes and result are
                 committed under the key. If no key could be derived, it runs at every call.
             name: the handler's name in the records, for functions that move or share a name.

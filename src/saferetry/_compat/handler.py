@@ -19,7 +19,8 @@ from saferetry._compat.markers import MarkerStore
 from saferetry._compat.settings import settings_of
 from saferetry._compat.transactional import TransactionalCall
 from saferetry._driver.types import AnyClient
-from saferetry._idempotency.handler import DecoratedFunction, Exceptions
+from saferetry._idempotency.decorated import DecoratedFunction
+from saferetry._idempotency.handler import Exceptions
 from saferetry._poll_budget import Budget
 
 Guarantee = Literal["process", "transaction"]

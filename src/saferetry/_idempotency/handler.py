@@ -1,4 +1,4 @@
-"""A decorated function: its validated options, and the object that takes its place."""
+"""A decorated function: its validated options, and the identity of each call."""
 
 from __future__ import annotations
 
@@ -9,9 +9,7 @@ import logging
 import math
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, SupportsIndex
-
-import wrapt
+from typing import Any
 
 from saferetry._base.signatures import signature_of
 from saferetry._base.validation import require
@@ -40,10 +38,6 @@ from saferetry.errors import ConfigurationError, KeyReusedError
 Exceptions = type[Exception] | tuple[type[Exception], ...]
 
 _RETRY_LIBRARIES = ("backoff", "stamina", "tenacity")
-
-# wrapt's classes are generic only for type checkers, and only in some versions.
-_FunctionWrapper: Any = wrapt.FunctionWrapper
-_BoundFunctionWrapper: Any = wrapt.BoundFunctionWrapper
 
 _log = logging.getLogger("saferetry")
 
@@ -361,33 +355,3 @@ def _retry_library_of(function: Callable[..., Any]) -> str | None:
     """Return the retry library that defines a wrapper, whose `__module__` does not tell."""
     package = getattr(function, "__globals__", {}).get("__name__", "").partition(".")[0]
     return package if package in _RETRY_LIBRARIES else None
-
-
-class _DecoratedMethod(_BoundFunctionWrapper):  # type: ignore[misc]  # untyped base
-    """A decorated bound method, which is pickled and copied with its object like any other."""
-
-    # None makes `copy` fall back to `__reduce_ex__`.
-    __copy__ = None
-    __deepcopy__ = None
-
-    def __reduce_ex__(self, _protocol: SupportsIndex) -> tuple[Any, ...]:
-        owner = self._self_owner if self._self_instance is None else self._self_instance
-        return getattr, (owner, self.__name__)
-
-
-class DecoratedFunction(_FunctionWrapper):  # type: ignore[misc]  # untyped base
-    """A decorated function, which is pickled and copied by name like any other."""
-
-    __bound_function_wrapper__ = _DecoratedMethod
-    __copy__ = None
-    __deepcopy__ = None
-
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        """Call the handler."""
-        if args and isinstance(args[0], type) and hasattr(args[0], self.__wrapped__.__name__):
-            # From Python 3.13 on, `classmethod` passes the class as a plain argument.
-            return self.__get__(args[0], type(args[0]))(*args[1:], **kwargs)
-        return super().__call__(*args, **kwargs)
-
-    def __reduce_ex__(self, _protocol: SupportsIndex) -> str:
-        return str(self.__wrapped__.__qualname__)
