@@ -82,3 +82,32 @@ async def test_nested_retry_emits_its_event_outside_the_transaction(service):
     again = ("again", "pay", "HandlerError", None)
     assert emitted == [again, again, ("failed", "order", "LookupError", None)]
     assert service.stored() == []
+
+
+def caused_by(cause):
+    error = HandlerError()
+    error.__cause__ = cause
+    return error
+
+
+@pytest.mark.parametrize(
+    ("members", "result"),
+    [
+        ([ConnectionResetError()], "done"),
+        ([HandlerError(), ExceptionGroup("inner", [ConnectionError()])], "done"),
+        ([HandlerError()], "failed"),
+        ([caused_by(ConnectionError())], "failed"),
+    ],
+    ids=["listed", "nested beside another", "not listed", "only a cause"],
+)
+async def test_group_is_retried_if_a_member_is_listed(service, members, result):
+    async def give_up(failure):
+        return "failed"
+
+    @service.once(retry_on=ConnectionError, on_failure=service.api.function(give_up))
+    async def handle(key):
+        if service.runs == 1:
+            raise ExceptionGroup("tasks", members)
+        return "done"
+
+    assert await done(handle("k")) == result

@@ -21,6 +21,7 @@ from saferetry._idempotency.executor import run_once
 from saferetry._idempotency.handler import Handler
 from saferetry._idempotency.invocation import Fallback, Invocation
 from saferetry._idempotency.store import RecordStore
+from saferetry._idempotency.verdict import is_listed
 from saferetry._identity.batch import BatchIdentity
 from saferetry._identity.polled_batch import PolledBatch
 from saferetry._retry.deadlines.call_deadline import deadline_for
@@ -136,7 +137,7 @@ class BatchInvocation(Invocation):
             return None
         self.restore_arguments()
         self._check_documents()
-        if isinstance(exc, self.retry_on):  # its time is up, and must not begin anew for each part
+        if is_listed(exc, self.retry_on):  # its time is up, and must not begin anew for each part
             self.retry_on = ()
         indexes = range(self.message_count)
         middle = self.message_count // 2

@@ -40,6 +40,12 @@ _REGISTRY_VERDICTS = {
 }
 
 
+def is_listed(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> bool:
+    """Return whether `retry_on` names an error, or one that a task group has collected in it."""
+    members = error.exceptions if isinstance(error, ExceptionGroup) else ()
+    return isinstance(error, retry_on) or any(is_listed(each, retry_on) for each in members)
+
+
 def decide(
     outcome: Retry | Unavailable | Failed,
     retry_on: tuple[type[BaseException], ...] = (),
@@ -56,7 +62,7 @@ def decide(
         callers_error: what the handler's caller was handling, which is no cause of this error.
     """
     error = outcome.error
-    if has_time and isinstance(error, retry_on):
+    if has_time and is_listed(error, retry_on):
         return Verdict.RETRY
     if isinstance(outcome, Retry):
         return Verdict.POSTPONE
