@@ -158,9 +158,7 @@ def _as_statement(operation: Operation) -> Steps[Any] | None:
     session: object = operation.session
     if not isinstance(session, ExplicitSession) or session.client is not operation.client:
         if transaction := binding.transaction_for(operation.client):
-            raise transaction.refuse(
-                "a session of another client", f"use the app's own client, {binding.OR_OUTSIDE}"
-            )
+            raise transaction.refuse("a session of another client", binding.USE_ONE_CLIENT)
         return None
     transaction = session.transaction_to_join()
     # Only a cursor or a commit from before the call still uses the application's session.

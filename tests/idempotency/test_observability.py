@@ -1,6 +1,7 @@
 """What idempotent calls report in events, logs, error messages and command comments."""
 
 import logging
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -77,3 +78,35 @@ async def test_errors_events_logs_and_comments_contain_no_user_data(service, cap
     assert comments
     assert None not in comments
     assert secret not in f"{texts} {caplog.text} {comments}"
+
+
+@pytest.mark.parametrize("has_on_failure", [False, True])
+@pytest.mark.parametrize("action", ["reads", "writes", "publishes"])
+async def test_log_says_whether_writes_were_rolled_back(service, caplog, action, has_on_failure):
+    async def ignore(failure): ...
+
+    @service.once(on_failure=service.api.function(ignore) if has_on_failure else None)
+    async def handle(key):
+        await done(service.insert(key) if action == "writes" else service.db.c.find_one())
+        if action == "publishes":
+            service.app.publish("heartbeats", b"")
+        raise HandlerError
+
+    with suppress(HandlerError):
+        await done(handle("k"))
+    [line] = [each for each in caplog.messages if "failed after" in each]
+    assert ("its writes were rolled back" in line) == (action != "reads")
+    assert service.stored() == []
+
+
+async def test_refusal_of_another_client_leads_to_the_recipe(service):
+    other = service.api.client(service.proxy.uri())
+
+    @service.once()
+    async def handle(key):
+        await done(other[service.db.name].c.insert_one({}))
+
+    with pytest.raises(
+        errors.TransactionUsageError, match="existing-application.md#use-one-client"
+    ):
+        await done(handle("k"))

@@ -85,6 +85,10 @@ class InnerTransaction(Protocol):
 
 # Ends the remedy of each refusal that leaving the transaction would solve.
 OR_OUTSIDE = "or run it in `with saferetry.outside_transaction():`"
+USE_ONE_CLIENT = (
+    f"use the app's own client, {OR_OUTSIDE}. To share one client among layers, requests and "
+    "libraries, see docs/existing-application.md#use-one-client"
+)
 
 current_transaction: ContextVar[AmbientTransaction | None] = ContextVar(
     "saferetry_transaction", default=None

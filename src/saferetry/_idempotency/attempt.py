@@ -59,6 +59,7 @@ class Attempt:
 
     Attributes:
         may_have_committed: whether a commit was sent and not definitely rejected.
+        failed_after_writing: whether the work has failed, and had changes to roll back.
     """
 
     def __init__(
@@ -71,6 +72,7 @@ class Attempt:
         always_save: bool = False,
     ) -> None:
         self.may_have_committed = False
+        self.failed_after_writing = False
         self._work = work
         self._client = client
         self._store = store
@@ -122,6 +124,8 @@ class Attempt:
         except BaseException:
             yield partial(run_shielded, transaction.abort())
             raise
+        if isinstance(outcome, Failed):
+            self.failed_after_writing = has_done_work(transaction, self._work.identity.digest, None)
         if not transaction.has_ended:
             succeeded = isinstance(outcome, Committed)
             yield partial(run_shielded, transaction.abort(succeeded=succeeded))

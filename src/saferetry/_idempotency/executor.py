@@ -103,6 +103,7 @@ class Executor:
         self._diverging = DivergingReplays()
         self._last_attempt_seconds = 0.0
         self._may_have_committed = False
+        self._failed_after_writing = False
         self._callers_error = sys.exception()
 
     def run(self, *, is_batch: bool = False) -> Steps[Any]:
@@ -169,6 +170,7 @@ class Executor:
         outcome = yield from attempt.run()
         self._last_attempt_seconds = self._working_time() - started
         self._may_have_committed |= attempt.may_have_committed
+        self._failed_after_writing = attempt.failed_after_writing
         return outcome
 
     def _working_time(self) -> float:
@@ -308,6 +310,8 @@ class Executor:
         self._emit("failed", exc, f"; {advice}" if advice else "")
 
     def _emit(self, kind: events.Kind, exc: BaseException | None = None, remark: str = "") -> None:
+        if kind == "failed" and self._failed_after_writing and not self._may_have_committed:
+            remark = f"; its writes were rolled back{remark}"
         if events.is_observed(kind):
             events.emit(
                 kind,

@@ -25,6 +25,7 @@ from saferetry._driver.admin import admin_command
 from saferetry._driver.backend import event_loop_of, is_async
 from saferetry._driver.binding import (
     OR_OUTSIDE,
+    USE_ONE_CLIENT,
     AmbientTransaction,
     StatementExecutor,
     current_transaction,
@@ -350,10 +351,7 @@ class ServerTransaction(Transaction, StatementExecutor):
         if self.rolled_back & active_scopes.get():
             raise self._too_late()
         if same_cluster(client, self._client):
-            raise self.refuse(
-                "an operation of another client of the same cluster",
-                f"use the app's own client, {OR_OUTSIDE}",
-            )
+            raise self.refuse("an operation of another client of the same cluster", USE_ONE_CLIENT)
         return None if self._enclosing is None else self._enclosing.session_for(client)
 
     def _too_late(self) -> TransactionUsageError:
