@@ -294,6 +294,12 @@ def _patch_beanie(base: Any) -> None:
         if (transaction := current_transaction.get()) and (usage := _usages.get(transaction)):
             usage.loaded.add(id(document))
 
+    def cache(original: Callable[..., object], _cache: object, args: Any, kwargs: Any) -> object:
+        # No rollback clears the cache of `use_cache`, so a rerun would find undone writes in it.
+        return None if current_transaction.get() else original(*args, **kwargs)
+
+    for method in ("get", "set"):
+        wrap_function_wrapper("beanie.odm.cache", f"LRUCache.{method}", cache)
     _follow_creation(base)
     for method in ("insert", "replace", "save", "save_changes"):
         wrap_function_wrapper(base, method, save)
