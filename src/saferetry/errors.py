@@ -87,9 +87,12 @@ def may_have_been_applied(error: BaseException) -> bool:
 
     Everything else is True. That includes a write that the server has rejected, a `db.command` or
     `$merge` that was sent, a commit, `with_transaction`, a cursor's later fetches, any call of
-    GridFS, Beanie, mongoengine or ODMantic, `RetryRefusedError`, the timeout of a repeat that has
-    waited for an earlier write, and any error that did not come from a saferetry client. An error
-    that leaves a handler is True too, but a handler is always safe to call again.
+    GridFS, Beanie, Django, mongoengine or ODMantic, `RetryRefusedError`, the timeout of a repeat
+    that has waited for an earlier write, and any error that did not come from a saferetry client.
+    An error that leaves a handler is True too, but a handler is always safe to call again.
+
+    A call in a `finally` or `except` block can fail while the error of a write is being handled.
+    Its error then replaces that of the write, so it is True if the write's is.
 
     Motor hides who has called it. Under an ODM on Motor, such as ODMantic's `AIOEngine`, the answer
     therefore covers only the last operation of the ODM's method.
@@ -102,7 +105,19 @@ def may_have_been_applied(error: BaseException) -> bool:
             f"may_have_been_applied takes an exception, not {type(error).__name__}. With tenacity, "
             "use retry_if_exception(lambda error: not may_have_been_applied(error))"
         )
-    return not vars(error).get(_CHANGED_NOTHING)
+    return not vars(error).get(_CHANGED_NOTHING) or _hides_a_write(error, seen=set())
+
+
+def _hides_a_write(error: BaseException | None, seen: set[int]) -> bool:
+    """Return whether an error, or one that it has replaced, has ended a call without proof."""
+    if error is None or id(error) in seen:
+        return False
+    seen.add(id(error))
+    if vars(error).get(_CHANGED_NOTHING) is False or isinstance(error, RetryRefusedError):
+        return True
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    earlier = (error.__cause__, error.__context__, *members)
+    return any(_hides_a_write(each, seen) for each in earlier)
 
 
 class SafeRetryError(Exception):

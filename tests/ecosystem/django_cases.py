@@ -5,14 +5,14 @@ from contextlib import suppress
 from unittest import mock
 
 import pytest
-from django.db import connection
+from django.db import DatabaseError, connection
 from django.db.backends.base.base import RAN_DB_VERSION_CHECK
 from django.test import SimpleTestCase, TestCase
 from django_mongodb_backend import transaction
 from django_shop import Order, place, shop
-from pymongo.errors import AutoReconnect
+from pymongo.errors import AutoReconnect, PyMongoError
 
-from saferetry.errors import ConfigurationError, TransactionUsageError
+from saferetry.errors import ConfigurationError, TransactionUsageError, may_have_been_applied
 
 
 def items():
@@ -74,6 +74,21 @@ class RecipeTests(SimpleTestCase):
             connection.session.commit_transaction = mock.Mock(side_effect=AutoReconnect)
         create_and_roll_back()
         assert items() == []
+
+    def test_bulk_create_that_has_stored_a_batch_may_have_been_applied(self):
+        client = connection.database.client
+        select, answers = client._select_server, iter([True])
+
+        def select_only_once(*args, **kwargs):
+            if not next(answers, False):
+                raise PyMongoError("no server")  # unlike a timeout, it is not retried
+            return select(*args, **kwargs)
+
+        outage = mock.patch.object(client, "_select_server", select_only_once)
+        with outage, pytest.raises(DatabaseError) as caught:
+            Order.objects.bulk_create([Order(item="book"), Order(item="pen")], batch_size=1)
+        assert items() == ["book"]
+        assert may_have_been_applied(caught.value.__cause__)
 
     def test_first_connection_may_be_made_in_a_handler(self):
         RAN_DB_VERSION_CHECK.clear()

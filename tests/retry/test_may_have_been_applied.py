@@ -1,5 +1,6 @@
 """`may_have_been_applied` is False only for a call that has changed nothing."""
 
+import asyncio
 import copy
 import io
 import pickle
@@ -486,3 +487,43 @@ def test_error_of_two_operations_needs_the_proof_of_both(outcomes):
 def test_anything_but_an_exception_is_refused():
     with pytest.raises(TypeError, match="takes an exception, not NoneType.*retry_if_exception"):
         may_have_been_applied(None)
+
+
+@pytest.mark.both_runners
+async def test_clean_up_that_replaces_a_writes_error_has_no_proof(store, absent):
+    async def charge(orders):
+        try:
+            await done(orders.update_many({}, INCREMENT))
+        finally:
+            await done(absent.delete_one({}))
+
+    orders = store.orders()
+    store.proxy.arm(command="update")
+    after_lost_reply = await error_of(partial(charge, orders), ServerSelectionTimeoutError)
+    after_refusal = await error_of(partial(charge, orders), ServerSelectionTimeoutError)
+    for error in (after_lost_reply, after_refusal):
+        assert may_have_been_applied(error)
+        assert may_have_been_applied(copy.copy(error))
+        assert not says_nothing_was_sent(error)
+    assert not may_have_been_applied(await error_of(partial(charge, absent)))
+
+
+@sync_only
+async def test_clean_up_in_another_thread_has_no_proof_either(store, absent):
+    """Motor runs each call like this, and the errors are chained only once they are awaited."""
+
+    async def charge():
+        try:
+            await asyncio.to_thread(store.orders().update_many, {}, INCREMENT)
+        finally:
+            await asyncio.to_thread(absent.delete_one, {})
+
+    store.proxy.arm(command="update")
+    assert may_have_been_applied(await error_of(charge, ServerSelectionTimeoutError))
+
+
+async def test_call_keeps_its_proof_while_an_unrelated_error_is_handled(absent):
+    try:
+        raise KeyError
+    except KeyError:
+        assert not may_have_been_applied(await error_of(absent.find_one))

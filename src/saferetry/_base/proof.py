@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from saferetry._base.steps import Steps, T
 from saferetry._base.tracebacks import chain_of
-from saferetry.errors import _CHANGED_NOTHING
+from saferetry.errors import _CHANGED_NOTHING, may_have_been_applied
 
 # The beginning of the note for an operation that was never sent, and its end if there is proof.
 NO_CONNECTION = "saferetry: there was no connection"
@@ -20,6 +20,8 @@ def record_outcome(error: Exception, *, has_changed_nothing: bool) -> None:
         withdraw_proof(error)  # its cause may be that of an inner read, such as of a key vault
     attributes = vars(error)
     attributes[_CHANGED_NOTHING] = has_changed_nothing and attributes.get(_CHANGED_NOTHING, True)
+    if may_have_been_applied(error):  # by its chain, which a pickled copy would lose
+        _withdraw_own_proof(error)
 
 
 class CompoundCall:

@@ -18,7 +18,7 @@ from saferetry._base.proof import record_outcome
 from saferetry._base.steps import Steps, T
 from saferetry._driver.operation import TRANSACTION_ENDS, Operation
 
-_COMPOUND_PACKAGES = ("gridfs.", "beanie.", "mongoengine.", "odmantic.")
+_COMPOUND_PACKAGES = ("gridfs.", "beanie.", "django_mongodb_backend.", "mongoengine.", "odmantic.")
 
 
 def has_changed_nothing(operation: Operation) -> bool:
