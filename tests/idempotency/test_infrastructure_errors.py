@@ -209,3 +209,15 @@ async def test_failure_is_not_blamed_if_elections_overturn_it_until_the_time_is_
         await done(handle("k"))
     assert service.runs == 2
     assert service.stored() == service.stored(collection="saferetry_records") == []
+
+
+async def test_sort_without_its_temporary_file_leaves_the_key_unused(service):
+    @once_with_fallback(service)
+    async def handle(key):
+        await done(service.db.c.aggregate([{"$sort": {"n": 1}}]))
+        return "done"
+
+    for code in (16817, 16818, 16821, 51049, 5479100, 5642403):
+        with failing(service, "aggregate", code, times=1), pytest.raises(OperationFailure):
+            await done(handle("k"))
+    assert await done(handle("k")) == "done"

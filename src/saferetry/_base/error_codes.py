@@ -279,6 +279,8 @@ _OTHER_INFRASTRUCTURE_CODES = {
     640571,  # IllegalChangeToExpectedDatabaseVersion
     4938500,  # IndexNotFoundCachedPlan
     10171600,  # ReadThroughCacheTimeMonotonicityViolation
+    # Unnamed: a sort cannot open, write or read its temporary file (`src/mongo/db/sorter`).
+    *(16817, 16818, 16821, 51049, 5479100, 5642403),
 }
 _UNNAMED_PREFIX = "Location"  # the `codeName` of a code that has no name
 # The server lacks a feature, or the Stable API hides it. No other data would have fared better.
