@@ -42,6 +42,8 @@ SLOW = (
     "compatibility/upgrade/test_api_0_1.py",
     "consumer/test_redrive.py",
     "driver/test_altered_driver.py",
+    "ecosystem/test_adoption.py",
+    "ecosystem/test_callables.py::test_every_route",
     "ecosystem/test_gevent.py",
     "ecosystem/test_recipes.py",
     "identity/test_loaded_twice.py",
