@@ -22,6 +22,7 @@ from saferetry._cli.doctor import Finding, examine
 from saferetry._cli.options import URI_VARIABLE, Kafka, find_kafka_config
 from saferetry._cli.run import run as run_worker
 from saferetry._cli.status import status as show_status
+from saferetry._demo.process import LabError
 
 _TOPIC_WIDTH = 13
 _ADVICE_INDENT = _TOPIC_WIDTH + 2
@@ -83,6 +84,8 @@ def demo(
     It needs the extra `lab`, and downloads a server unless `LAB_MONGOD` or the `PATH` has one.
     Exits with status 1 if saferetry fails a scenario.
     """
+    if sys.platform == "win32":
+        raise LabError("the demo kills processes with a signal that Windows lacks: run it in WSL")
     with extra("lab"):
         from saferetry._demo.demo import run  # noqa: PLC0415 - optional dependency
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -128,7 +129,9 @@ class Mongod:
     def _command(self, directory: Path) -> list[str]:
         command = [str(self._binary), "--dbpath", str(directory)]
         command += ["--bind_ip", "127.0.0.1", "--port", str(self.port)]
-        command += ["--nounixsocket", "--wiredTigerCacheSizeGB", "0.25"]
+        command += ["--wiredTigerCacheSizeGB", "0.25"]
+        if sys.platform != "win32":  # where mongod lacks the option
+            command += ["--nounixsocket"]
         if self._replica_set:
             command += ["--replSet", self._replica_set, "--oplogSize", "256"]
         for name, value in self._parameters.items():
