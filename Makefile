@@ -22,8 +22,9 @@
 #     make test-upgrade  earlier releases beside this one, on Apache Kafka; needs the git history. It runs the next two
 #     make test-rolling  rolling deploys and downgrades, with each release or with one from 0.4 on: RELEASE=0.7
 #     make compare       ordinary programs on the last release and on this tree: RELEASE=0.5 SECTIONS=calls
-#     make matrix        the tests, with all twins and slices, on MongoDB 6.0, 7.0, 8.0 and 8.3: VERSIONS="7.0 8.3"
-#     make release-check all that a release must pass besides .ci/run, in timed steps: STEPS=--list, STEPS="slices tables"
+#     make matrix        the tests, with all twins and slices, on MongoDB 6.0, 7.0, 8.0 and 8.3: VERSIONS="7.0 8.3" WITHOUT=slice
+#     make release-check all that a release must pass besides .ci/run, in timed steps: STEPS=--list, STEPS="installers chaos"
+#     make long-suites   the other long suites, which run once a week, in the same form: STEPS="slices tables"
 #
 #   Random faults and long runs:
 #     make test-slices   short runs of the campaigns, the chaos runs and the driver's suite; needs Java 17 and Maven
@@ -44,6 +45,7 @@
 #
 #   The tests' strength, and other projects' tests:
 #     make mutants       mutation tests: removing any one safety rule must be detected
+#                        only the rules in the files that have changed: SINCE=a-commit
 #     make coverage      the lines and branches that the tests miss, also in .out/coverage/html: PYTEST_ARGS=tests/retry
 #     make driver-suite  the driver's own tests with our clients, half an hour: FILES="test/test_bulk.py"
 #     make suites        beanie's own tests with our clients: BEANIE=its-checkout, else git downloads it
@@ -70,6 +72,8 @@ MARKS ?= not slice and (both_runners or not async_twin)
 # The tests that `make test` leaves to `make test-slow`.
 LEFT_OUT ?= slow or real_time
 AND_MARKS = $(if $(MARKS), and ($(MARKS)))
+# WITHOUT has the markers that `make matrix` leaves out.
+AND_NOT_WITHOUT = $(if $(WITHOUT), and not ($(WITHOUT)))
 KAFKA_MARKS ?= kafka
 NEXT_PYMONGO ?= pymongo
 SEED ?= 1
@@ -112,7 +116,7 @@ export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help help-all mongod kafka agents demo check check-tests collect preflight test test-static test-main test-slow test-slow-list test-real-time test-client test-rolling release-check test-fast test-python test-slices test-kafka test-upgrade compare chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak soak-client soak-worker driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
+.PHONY: help help-all mongod kafka agents demo check check-tests collect preflight test test-static test-main test-slow test-slow-list test-real-time test-client test-rolling release-check long-suites test-fast test-python test-slices test-kafka test-upgrade compare chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak soak-client soak-worker driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
 .DELETE_ON_ERROR:
 
 help:
@@ -185,11 +189,17 @@ test-slow-list:
 test-real-time:
 	$(MAKE) --no-print-directory pytest MARKS=real_time WORKERS=$(FEW_WORKERS)
 
+# A coming PyMongo ends an operation's span after its first run, which breaks a resend only if tracing is on.
+ifeq ($(PYMONGO),next)
+test-client: export OTEL_PYTHON_INSTRUMENTATION_MONGODB_ENABLED := true
+CLIENT_TESTS += tests/retry/test_may_have_been_applied.py
+endif
+
 test-client:
 	$(MAKE) --no-print-directory pytest MARKS= WORKERS=$(FEW_WORKERS) PYTEST_ARGS="$(CLIENT_TESTS) $(PYTEST_ARGS)"
 
-release-check:
-	.ci/release-check $(STEPS)
+release-check long-suites:
+	.ci/$@ $(STEPS)
 
 test-fast: $(VENV)/.dev
 	$(BIN)/pytest -m "not server" $(PYTEST_ARGS)
@@ -269,14 +279,14 @@ chaos-lag: kafka mongod
 matrix:
 	@failed=; for version in $(VERSIONS); do \
 		run="$(MAKE) --no-print-directory pytest MONGODB=$$version LAB_MONGOD="; \
-		$(if $(PYTEST_ARGS),true,$$run MARKS="not real_time and not slice") || failed="$$failed $$version"; \
-		$$run MARKS="$(if $(PYTEST_ARGS),,real_time or slice)" WORKERS=$(FEW_WORKERS) || failed="$$failed $$version"; \
+		$(if $(PYTEST_ARGS),true,$$run MARKS="not real_time and not slice$(AND_NOT_WITHOUT)") || failed="$$failed $$version"; \
+		$$run MARKS="$(if $(PYTEST_ARGS),,(real_time or slice)$(AND_NOT_WITHOUT))" WORKERS=$(FEW_WORKERS) || failed="$$failed $$version"; \
 	done; test -z "$$failed" || { echo "Failed on MongoDB$$failed" >&2; exit 1; }
 	@echo "Passed on MongoDB $(VERSIONS)"
 
 # The same on a Python from conda-forge, such as matrix-python-3.12.
 matrix-python-%: .out/python-%/bin/python
-	$(MAKE) --no-print-directory --keep-going test-static matrix PYTHON=$< VENV=.out/venv-$*
+	$(MAKE) --no-print-directory --keep-going packages matrix PYTHON=$< VENV=.out/venv-$*
 
 lint: $(VENV)/.dev
 	$(BIN)/ruff check .
@@ -377,7 +387,7 @@ model: mongod
 	$(BIN)/python -m tests.retry.model --seed $(SEED) $(if $(CASES),--cases $(CASES))
 
 mutants: $(VENV)/.dev
-	$(BIN)/python -m tests.campaign.mutants
+	$(BIN)/python -m tests.campaign.mutants $(if $(SINCE),--since $(SINCE))
 
 soak: soak-client soak-worker
 

@@ -180,12 +180,22 @@ def judge(mutant: Mutant, campaign: Campaign) -> str:
     return verdict
 
 
+def files_changed_since(commit: str) -> set[Path]:
+    command = ["git", "diff", "--name-only", "--relative", commit]
+    names = subprocess.check_output(command, cwd=_SOURCE, text=True)
+    return {_SOURCE / name for name in names.splitlines()}
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.campaign.mutants", description=__doc__)
     parser.add_argument("text", nargs="*", help="a part of a rule")
     parser.add_argument("--jobs", type=int, default=4, help="how many pytest runs at a time")
+    parser.add_argument("--since", help="only the rules in files that differ from this commit")
     options = parser.parse_args()
     selected = [mutant for mutant in load_mutants() if " ".join(options.text) in mutant.rule]
+    if options.since:
+        changed = files_changed_since(options.since)
+        selected = [mutant for mutant in selected if mutant.apply()[0] in changed]
     verdicts: Counter[str] = Counter()
     started = time.monotonic()
     with Campaign(_SEED, stall_timeout=_STALL_TIMEOUT, control_share=0) as campaign:
