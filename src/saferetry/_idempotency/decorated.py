@@ -30,8 +30,8 @@ class _UnpicklableClosure(tuple[CellType, ...]):  # noqa: SLOT001 - a tuple's sl
     def __reduce__(self) -> NoReturn:
         raise ConfigurationError(
             f"{self.function_name} would reach another process without its saferetry decorator. "
-            "Define it in an importable module, under its own name. If it is a method or has a "
-            "decorator such as @dask.delayed, send a function of that module that calls it"
+            "Define it in an importable module; for a method, move its class there. If it is in "
+            "one already, send a plain function of that module that calls it"
         )
 
 
