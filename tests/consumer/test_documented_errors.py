@@ -100,7 +100,7 @@ def table(page, header):
     return {first: others for first, *others in rows}
 
 
-ONCE_TABLE = table("idempotent-handlers.md", "| Error | The handler can catch it and commit |")
+ONCE_TABLE = table("transactions.md", "| Error | The handler can catch it and commit |")
 TOPIC_TABLE = table("dead-letters.md", "| Error in the handler |")
 
 

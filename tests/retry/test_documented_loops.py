@@ -16,7 +16,7 @@ from saferetry.errors import RetryRefusedError
 from tests.support import Fault
 from tests.support.service import sync_only
 
-PAGE = Path(__file__).parents[2] / "docs" / "reference.md"
+PAGE = Path(__file__).parents[2] / "docs" / "advanced" / "repeated-writes.md"
 INCREMENT = {"$inc": {"n": 1}}
 START = datetime(2026, 1, 1, tzinfo=UTC)
 NOTHING = {"state": "expired"}
