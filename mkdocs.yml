@@ -24,15 +24,17 @@ nav:
       - Home: index.md
       - The client:
           - client.md
-          - bulk-writes.md
           - deadlines.md
+          - bulk-writes.md
           - replica-set.md
       - Handlers:
           - idempotent-handlers.md
-          - transactions.md
-          - types.md
+          - handler-rules.md
+          - existing-application.md
           - frameworks.md
           - testing.md
+          - types.md
+          - transactions.md
       - Kafka:
           - existing-consumer.md
           - Tutorial: tutorial.md
@@ -46,6 +48,16 @@ nav:
           - runbook.md
           - recovery.md
           - upgrading.md
+      - Advanced topics:
+          - Overview: advanced/index.md
+          - advanced/timeouts.md
+          - advanced/repeated-writes.md
+          - advanced/encoders.md
+          - advanced/input.md
+          - advanced/objects.md
+          - advanced/message-keys.md
+          - advanced/encrypted-fields.md
+          - advanced/rare-problems.md
       - Reference:
           - guarantees.md
           - performance.md
