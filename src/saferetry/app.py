@@ -162,10 +162,10 @@ class App:
         The function may run several times until that commits. Later calls with the same key get
         the stored result, until its record expires after `Settings.keep_days`.
 
-        A call that changed nothing, did not use the outbox and returned None leaves its key unused.
+        A call that changed nothing, did not use the outbox and returned None is not recorded.
         But if it was given a Kafka message and has read data, a redelivery of that message is
         skipped, while another message with the same `key` still runs. With a message, even a write
-        that matched nothing uses up the key.
+        that matched nothing records the key.
 
         Without `key`, the function takes a Kafka message or the batch of one poll. Of a batch it
         gets only the messages that have not taken effect, and is not called if there are none.
