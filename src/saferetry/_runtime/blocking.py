@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
+from contextlib import suppress
 from typing import Protocol, TypeVar
 
 from saferetry._base.deadline import Deadline
@@ -31,9 +32,17 @@ def start_event_loop() -> asyncio.AbstractEventLoop:
     loop = asyncio.new_event_loop()
     is_running = threading.Event()
     loop.call_soon(is_running.set)
-    threading.Thread(target=loop.run_forever, name="saferetry-loop", daemon=True).start()
+    threading.Thread(target=_keep_running, args=[loop], name="saferetry-loop", daemon=True).start()
     is_running.wait()
     return loop
+
+
+def _keep_running(loop: asyncio.AbstractEventLoop) -> None:
+    """Resume after a task's exit, which asyncio raises here before it tells the waiting thread."""
+    while True:
+        with suppress(SystemExit, KeyboardInterrupt):
+            loop.run_forever()
+            return
 
 
 def ensure_event_loop(client: AnyClient) -> None:

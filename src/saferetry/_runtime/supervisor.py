@@ -11,13 +11,13 @@ import logging
 import math
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Protocol
 
 from saferetry._base import clock
 from saferetry._runtime.retrying import StoppedError
+from saferetry._runtime.threads import call_in_thread, caught
 
 # All durations are in seconds.
 _STOP_POLL_INTERVAL = 0.05
@@ -113,8 +113,8 @@ class Supervisor:
             yield
         except StoppedError:
             self.stop()
-        except BaseException as exc:  # noqa: BLE001 - even SystemExit must end the whole run
-            self._errors.append(exc)
+        except:  # noqa: E722 - whatever it is, even SystemExit, must end the whole run
+            self._errors.append(caught())
             self.stop()
 
     def start_thread(self, name: str, work: Callable[[], None]) -> threading.Thread:
@@ -188,7 +188,6 @@ async def run_until_cancelled(run: Callable[[], None], stop: Callable[[], None])
     Further cancellations do not end that wait: anyio cancels again at every `await`, and the
     caller would close the client under the handlers.
     """
-    outcome: Future[None] = Future()
     errors: list[BaseException] = []  # a future would turn a `CancelledError` into its own
 
     def report_outcome() -> None:
@@ -196,10 +195,8 @@ async def run_until_cancelled(run: Callable[[], None], stop: Callable[[], None])
             run()
         except BaseException as exc:  # noqa: BLE001 - raised in the task
             errors.append(exc)
-        outcome.set_result(None)
 
-    threading.Thread(target=report_outcome, name="saferetry-serve", daemon=True).start()
-    ended = asyncio.wrap_future(outcome)
+    ended = asyncio.wrap_future(call_in_thread("saferetry-serve", report_outcome))
     try:
         await asyncio.shield(ended)
     except asyncio.CancelledError:

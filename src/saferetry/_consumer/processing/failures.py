@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-import threading
+from concurrent.futures import wait
 from typing import cast
 
 from confluent_kafka import Message
@@ -20,6 +20,7 @@ from saferetry._consumer.processing.redrive_record import RedriveRecords
 from saferetry._idempotency.model import Committed, Failed, Outcome, Retry, Unavailable
 from saferetry._idempotency.verdict import Verdict, decide
 from saferetry._kafka.messages import offset_of
+from saferetry._runtime.threads import call_in_thread
 from saferetry.errors import SafeRetryError
 
 _log = logging.getLogger("saferetry")
@@ -48,12 +49,7 @@ class LetterInFlight:
         self, sink: DeadLetterSink, topic: str, message: Message, cause: Exception | None
     ) -> None:
         self.message = message
-        self._origin: str | None = None
-        self._error: BaseException | None = None
-        self._thread = threading.Thread(
-            target=self._send, args=(sink, topic, cause), name="saferetry-letter", daemon=True
-        )
-        self._thread.start()
+        self._sent = call_in_thread("saferetry-letter", lambda: sink.send(topic, message, cause))
 
     def confirm(self, seconds: float) -> str | None:
         """Wait up to this long for the delivery. Return the letter's origin, or raise its error.
@@ -61,18 +57,11 @@ class LetterInFlight:
         Raises:
             PostponedError: The letter is still on its way.
         """
-        self._thread.join(seconds)
-        if self._thread.is_alive():
+        if not wait([self._sent], seconds).done:
             raise PostponedError(Retry(DeadLetterPendingError()))
-        if self._error is not None:
-            raise self._error
-        return self._origin
-
-    def _send(self, sink: DeadLetterSink, topic: str, cause: Exception | None) -> None:
-        try:
-            self._origin = sink.send(topic, self.message, cause)
-        except BaseException as exc:  # noqa: BLE001 - `confirm` raises it
-            self._error = exc
+        if (error := self._sent.exception()) is not None:
+            raise error
+        return self._sent.result()
 
 
 class FailurePolicy:

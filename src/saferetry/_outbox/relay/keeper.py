@@ -16,6 +16,7 @@ from saferetry._base import clock
 from saferetry._base.steps import Steps
 from saferetry._outbox.relay.lease import Lease
 from saferetry._runtime.blocking import StepRunner
+from saferetry._runtime.threads import call_in_thread
 
 T = TypeVar("T")
 
@@ -37,7 +38,7 @@ class LeaseKeeper(contextlib.AbstractContextManager["LeaseKeeper"]):
         self._has_ended = threading.Event()
 
     def __enter__(self) -> LeaseKeeper:
-        threading.Thread(target=self._keep, name="saferetry-lease", daemon=True).start()
+        self._keeping = call_in_thread("saferetry-lease", self._keep)
         return self
 
     def __exit__(self, *_exc_info: object) -> None:
@@ -45,6 +46,8 @@ class LeaseKeeper(contextlib.AbstractContextManager["LeaseKeeper"]):
 
     def run(self, steps: Steps[T]) -> T:
         """Run the steps and return their result. Only the relay's thread may call this."""
+        if self._keeping.done():
+            self._keeping.result()  # raises what has ended the keeper's thread
         self._waiting_since = clock.monotonic()
         try:
             return self._run_steps(steps)

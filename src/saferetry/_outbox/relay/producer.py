@@ -8,9 +8,7 @@ It does so for each of its topics, because Kafka deletes a topic's offsets toget
 from __future__ import annotations
 
 import contextlib
-import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
-from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -28,6 +26,7 @@ from saferetry._outbox.relay.reader import Reader
 from saferetry._outbox.relay.spans import Layout, Place, Span, layout_in, receipts_for, width_in
 from saferetry._runtime.green_threads import call_blocking
 from saferetry._runtime.retrying import retry
+from saferetry._runtime.threads import call_in_thread
 
 T = TypeVar("T")
 
@@ -259,19 +258,12 @@ class TransactionalProducer:
         broker knows none, it asks again only when a connection changes, which can take ten
         minutes. A late call is harmless, since its transaction never commits.
         """
-        outcome: Future[None] = Future()
 
-        def report_outcome() -> None:
-            try:
-                with self._users.using():
-                    call_blocking(self._send_offsets, offsets)
-            except BaseException as exc:  # noqa: BLE001 - raised in the relay's thread
-                outcome.set_exception(exc)
-            else:
-                outcome.set_result(None)
+        def send() -> None:
+            with self._users.using():
+                call_blocking(self._send_offsets, offsets)
 
-        threading.Thread(target=report_outcome, name="saferetry-receipt", daemon=True).start()
-        outcome.result(_OFFSETS_PATIENCE)
+        call_in_thread("saferetry-receipt", send).result(_OFFSETS_PATIENCE)
 
     def _commit(self) -> None:
         """Commit, and find out whether librdkafka may have sent that request twice.
