@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
 from typing import TYPE_CHECKING
 
 from saferetry import events
@@ -96,10 +95,10 @@ class Run:
 
     def _observe_logins(self, config: KafkaConfig) -> None:
         """Let every Kafka client that is built from these settings report its failed logins."""
-        from saferetry._kafka.cluster import accepts_login  # noqa: PLC0415 - needs the extra
+        from saferetry._kafka.login_probe import login_probe  # noqa: PLC0415 - needs the extra
         from saferetry._kafka.logins import KafkaLogins  # noqa: PLC0415
 
-        logins = KafkaLogins(config.app, partial(accepts_login, config.settings))
+        logins = KafkaLogins(config.app, login_probe(config.settings))
         config.settings = logins.observe(config.settings)
         self._rejection_sources.append(logins.rejections)
 

@@ -130,3 +130,14 @@ def test_quotes_and_comments_in_a_file_are_kept_with_a_warning(caplog, value, is
     assert parse_properties(content, "kafka.conf") == {"sasl.password": value}
     assert ("kafka.conf, line 2: quotes and comments" in caplog.text) == is_doubtful
     assert "hunter2" not in caplog.text
+
+
+def test_an_error_cb_that_raises_its_argument_outlasts_an_outage_too(as_settings):
+    def on_error(error):
+        raise error
+
+    settings = clients.dead_letter_producer(KafkaConfig("shop", {"error_cb": on_error}))
+    try:
+        settings["error_cb"](KafkaError(KafkaError._TRANSPORT))
+    except KafkaError:  # which pytest could not report
+        raise AssertionError from None

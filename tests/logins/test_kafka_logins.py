@@ -115,3 +115,19 @@ def test_a_consumer_waits_at_its_start_for_the_token_service(caplog):
             app.stop()
     run.result()
     assert "oauth_cb has raised ConnectionError" in caplog.text
+
+
+@pytest.mark.usefixtures("driven_clock")
+@pytest.mark.parametrize(
+    ("alert", "counts"),
+    [
+        ("ssl/tls alert certificate unknown", True),
+        ("ssl/tls alert bad certificate", True),
+        ("tlsv13 alert certificate required", True),
+        ("tlsv1 alert unknown ca", True),
+        ("tlsv1 alert internal error", False),
+    ],
+)
+def test_an_alert_after_the_handshake_counts_if_it_concerns_the_certificate(alert, counts):
+    error = KafkaError(KafkaError._TRANSPORT, f"Receive failed: SSL routines::{alert}")
+    assert seconds_rejected(error, 30, 30, 0) == ([60] if counts else [])

@@ -16,7 +16,7 @@ from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import Consumer, Producer
 
 from saferetry._kafka.config import KafkaConfig
-from saferetry._kafka.errors import TokenUnavailableError, is_transient_kafka_error
+from saferetry._kafka.errors import NO_TOKEN, TokenUnavailableError, is_transient_kafka_error
 from saferetry._kafka.logs import librdkafka_log
 from saferetry.errors import ConfigurationError
 
@@ -303,8 +303,8 @@ def _outlasting_outages(on_error: Callable[[KafkaError], object]) -> Callable[[K
     def report(error: KafkaError) -> None:
         try:
             on_error(error)
-        except (Exception, SystemExit) as exc:
-            if not is_transient_kafka_error(error):
+        except (Exception, SystemExit, KafkaError) as exc:  # type: ignore[misc]  # raisable
+            if error.code() == KafkaError._AUTHENTICATION or not is_transient_kafka_error(error):
                 raise
             _log.info(
                 "error_cb has raised %s for %s of the dead-letter producer, which reconnects",
@@ -330,7 +330,10 @@ def _build(new_client: Callable[[dict[str, Any]], _Client], settings: _Settings)
         return new_client(dict(settings))
     except KafkaException as exc:
         if exc.args[0].code() == KafkaError.SASL_AUTHENTICATION_FAILED:
-            raise TokenUnavailableError(
-                f"no token for Kafka: oauth_cb has failed or is too slow ({exc.args[0].str()})"
-            ) from exc
+            raise TokenUnavailableError(f"{NO_TOKEN} ({exc.args[0].str()})") from exc
         raise ConfigurationError(f"invalid Kafka settings: {exc.args[0].str()}") from exc
+    except (SystemError, KafkaError):  # type: ignore[misc]  # raisable, though no BaseException
+        # A consumer without a token runs its callbacks while that error is set, which garbles it.
+        if "oauth_cb" not in settings:
+            raise
+    raise TokenUnavailableError(NO_TOKEN)

@@ -212,15 +212,6 @@ def check_login(settings: Mapping[str, object]) -> None:
             cluster.log_in(REQUEST_TIMEOUT)
 
 
-def accepts_login(settings: Mapping[str, object]) -> bool:
-    """Return whether any of the bootstrap servers accepts a new client."""
-    try:
-        check_login(settings)
-    except SafeRetryError:
-        return False
-    return True
-
-
 def log_ranges(consumer: Consumer, partitions: list[TopicPartition]) -> dict[TopicPartition, range]:
     """Return the offsets that each log retains, with two requests to each leader.
 

@@ -51,15 +51,37 @@ _TRANSIENT_CODES = frozenset(
         KafkaError.UNKNOWN_TOPIC_OR_PART,
     }
 )
+# All that a request learns of its connection's failed login, even if a token has merely expired.
+# The cause goes to `error_cb`, where `logins` tells a rejection from an outage.
+_FAILED_LOGIN = "Local: Authentication failure"
+
+NO_TOKEN = "no token for Kafka: oauth_cb has failed or is too slow"  # noqa: S105 - a message
 
 
 class TokenUnavailableError(SafeRetryError):
     """A client cannot log in for lack of an OAuth token. That is an outage of its service."""
 
 
+class LastError:
+    """An `error_cb` that keeps a client's latest error, for whatever waits for that client.
+
+    Attributes:
+        remark: To be appended to the description of the wait. Empty it when the client works.
+    """
+
+    def __init__(self) -> None:
+        self.remark = ""
+
+    def __call__(self, error: KafkaError) -> None:
+        """Note an error, unless it only sums up the earlier ones."""
+        if error.code() != KafkaError._ALL_BROKERS_DOWN:
+            self.remark = f"; the client's last error: {error.str()}"
+
+
 def is_transient_kafka_error(error: KafkaError) -> bool:
     """Return whether an error may pass by itself, as in a broker restart or a rebalance."""
-    return not error.fatal() and (error.retriable() or error.code() in _TRANSIENT_CODES)
+    may_pass = error.retriable() or error.code() in _TRANSIENT_CODES or _FAILED_LOGIN in error.str()
+    return may_pass and not error.fatal()
 
 
 def is_broker_unavailable(exc: BaseException) -> bool:

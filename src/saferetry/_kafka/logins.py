@@ -27,6 +27,8 @@ _WARNING_INTERVAL = 600.0
 _TOKEN_FAILURE = "Failed to acquire SASL OAUTHBEARER token"  # noqa: S105 - the start of a message
 _REJECTED_CLIENT = re.compile(r"invalid_client|unauthorized_client|invalid_grant")  # RFC 6749, 5.2
 _REFUSED_HANDSHAKE = re.compile(r"certificate|alert")  # and not merely cut off
+# Under TLS 1.3, the verdict on a client's certificate follows the handshake (RFC 8446, 4.4.2.4).
+_REFUSED_CERTIFICATE = re.compile(r"alert (\w+ )?certificate|alert unknown ca")
 _LOST_CONNECTION = "Local: "  # begins the description of each of librdkafka's own errors
 
 _log = logging.getLogger("saferetry")
@@ -41,6 +43,8 @@ def is_rejection(error: KafkaError) -> bool:
     """Return whether a server that is up has refused the login, or either side a certificate."""
     if error.code() == KafkaError._AUTHENTICATION:
         return not is_token_outage(error) and _LOST_CONNECTION not in error.str()
+    if error.code() == KafkaError._TRANSPORT:
+        return _REFUSED_CERTIFICATE.search(error.str()) is not None
     return error.code() == KafkaError._SSL and _REFUSED_HANDSHAKE.search(error.str()) is not None
 
 
