@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from pymongo.errors import ConfigurationError as DriverConfigurationError
 
+from saferetry._base.error_codes import error_name
 from saferetry._base.tracebacks import chain_of, format_frames, shorten
 from saferetry._base.validation import BOOLEANS
 
@@ -69,13 +70,13 @@ def with_reason(name: str, exc: BaseException | None) -> str:
 
 
 def format_for_log(exc: BaseException, *, is_handlers: bool = True) -> str:
-    """Return an error's type and reason, and its stack frames unless `exc_info_of` has them.
+    """Return an error's type, code and reason, and its frames unless `exc_info_of` has them.
 
     Args:
         exc: the error.
         is_handlers: the application is at fault, so the frames start in its code.
     """
-    summary = with_reason(type(exc).__name__, exc)
+    summary = with_reason(error_name(exc), exc)
     if not is_handlers:  # saferetry's own notes say what to do, and contain no data
         notes = map(str, getattr(exc, "__notes__", ()))
         summary += "".join(f"\n{note}" for note in notes if note.startswith(_OWN_NOTE))

@@ -22,7 +22,7 @@ from confluent_kafka import (
 from pymongo.errors import PyMongoError
 
 from saferetry._base import backoff, clock
-from saferetry._base.error_codes import classify
+from saferetry._base.error_codes import classify, error_name
 from saferetry._base.logins import is_rejected_login
 from saferetry._consumer.offsets.assignment import StartResolver
 from saferetry._consumer.offsets.store import OffsetMovedError, OffsetStore, skip_command
@@ -44,6 +44,7 @@ from saferetry._consumer.polling.static_member import (
 )
 from saferetry._consumer.polling.topic_watch import TopicReplacedError, TopicWatch
 from saferetry._consumer.processing.dead_letters import DeadLetterProducer
+from saferetry._consumer.processing.failures import DeadLetterPendingError
 from saferetry._consumer.processing.partition import Partition
 from saferetry._consumer.processing.scheduler import Scheduler
 from saferetry._consumer.topic import Topic
@@ -52,7 +53,7 @@ from saferetry._driver.types import AnyClient, AnyCollection
 from saferetry._kafka import clients
 from saferetry._kafka.cluster import Cluster, describe_cluster, log_ranges, topic_partition_of
 from saferetry._kafka.config import KafkaConfig
-from saferetry._kafka.errors import is_broker_unavailable, is_transient_kafka_error
+from saferetry._kafka.errors import NO_TOKEN, is_broker_unavailable, is_transient_kafka_error
 from saferetry._kafka.messages import offset_of
 from saferetry._runtime.blocking import StepRunner
 from saferetry._runtime.retrying import retry
@@ -210,9 +211,19 @@ class GroupConsumer:
         leaving = threading.Thread(target=_leave_group, args=old_client, daemon=True)
         leaving.start()
         leaving.join(_REPLACE_TIMEOUT)
-        # A new client needs a token, whose service may be down.
-        retry(self._connect, backoff.STARTUP, is_broker_unavailable, stopping=self._stopping)
+        retry(
+            self._connect,
+            backoff.STARTUP,
+            is_broker_unavailable,
+            stopping=self._stopping,
+            before_wait=self._report_token_outage,  # a new client needs nothing else
+        )
+        self._reporter.resolve("token")
         self.subscribe()
+
+    def _report_token_outage(self) -> None:
+        self._reporter.heartbeat(_MIN_HANG_TIMEOUT)
+        self._reporter.report("token", NO_TOKEN)
 
     def _connect(self) -> None:
         self._committer = OffsetCommitter()
@@ -461,7 +472,23 @@ class GroupConsumer:
         if self._has_primary() or self._is_locked_out():
             self._reporter.resolve("primary")
         else:
-            self._reporter.report("primary", "MongoDB has no primary", grace=_ELECTION_GRACE)
+            errors = {error_name(each.error) for each in servers_of(self._client) if each.error}
+            problem = "; ".join(["MongoDB has no primary", *sorted(errors)])
+            self._reporter.report("primary", problem, grace=_ELECTION_GRACE)
+        self._report_stalled()
+
+    def _report_stalled(self) -> None:
+        """Name one partition for each error that holds up any."""
+        stalled = {error: each for each in self.partitions() if (error := each.stalled_by)}
+        problems = []
+        for error, partition in stalled.items():
+            problems.append(f"{partition.store} waits at offset {partition.position}: {error}")
+            if error == DeadLetterPendingError.__name__ and self._dead_letters is not None:
+                problems[-1] += self._dead_letters.last_error.remark
+        if problems:
+            self._reporter.report("partitions", "; ".join(problems))
+        else:
+            self._reporter.resolve("partitions")
 
     def _is_locked_out(self) -> bool:
         return any(

@@ -7,7 +7,9 @@ from collections.abc import Callable, Mapping
 from typing import cast
 
 from saferetry._base import clock
+from saferetry._kafka.clients import with_callback
 from saferetry._kafka.config import KafkaConfig
+from saferetry._kafka.errors import LastError
 from saferetry._runtime.status import StatusReporter
 
 _INTERVAL_SETTING = "statistics.interval.ms"
@@ -22,6 +24,7 @@ class Membership:
 
     def __init__(self, config: KafkaConfig, reporter: StatusReporter) -> None:
         self._config = config
+        self._last_error = LastError()
         self._reporter = reporter
         self._has_assignment = False
         self._state: tuple[str, str] | None = None
@@ -33,8 +36,13 @@ class Membership:
 
     @property
     def settings(self) -> Mapping[str, object]:
-        """The consumer settings that deliver the statistics."""
-        return {_INTERVAL_SETTING: self._interval_ms, "stats_cb": self._on_statistics}
+        """The consumer settings that deliver the statistics and the errors."""
+        on_error = with_callback(self._config.settings, "error_cb", self._last_error)["error_cb"]
+        return {
+            _INTERVAL_SETTING: self._interval_ms,
+            "stats_cb": self._on_statistics,
+            "error_cb": on_error,
+        }
 
     @property
     def is_settled(self) -> bool:
@@ -47,6 +55,7 @@ class Membership:
     def on_assigned(self) -> None:
         """Note the end of a rebalance, ahead of the next statistics."""
         self._has_assignment = True
+        self._last_error.remark = ""
         self._state = None
 
     def report(self, *, is_reachable: bool) -> None:
@@ -58,7 +67,7 @@ class Membership:
         self._reporter.report(
             "group",
             f"the rebalance of the group {self._config.app!r} has not ended "
-            f"(coordinator: {coordinator}, join state: {join_state})",
+            f"(coordinator: {coordinator}, join state: {join_state}){self._last_error.remark}",
             grace=_REBALANCE_GRACE,
             # A cooperative rebalance has two rounds, and each may wait this long for a member.
             fatal_after=2 * self._config.max_poll_interval,

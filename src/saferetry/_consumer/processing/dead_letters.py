@@ -14,7 +14,7 @@ from saferetry._kafka import clients
 from saferetry._kafka.closing import SharedClient
 from saferetry._kafka.cluster import REQUEST_TIMEOUT
 from saferetry._kafka.config import KafkaConfig
-from saferetry._kafka.errors import is_transient_kafka_error
+from saferetry._kafka.errors import LastError, is_transient_kafka_error
 from saferetry._kafka.messages import Headers, headers_of, origin_of
 from saferetry._kafka.origins import parse_origin
 from saferetry.errors import SafeRetryError
@@ -116,7 +116,9 @@ class DeadLetterProducer:
 
     def __init__(self, config: KafkaConfig) -> None:
         self._app = config.app
-        self._producer = clients.dead_letter_producer(config)
+        self.last_error = LastError()
+        settings = clients.with_callback(config.settings, "error_cb", self.last_error)
+        self._producer = clients.dead_letter_producer(KafkaConfig(config.app, settings))
         self._partition_counts: dict[str, int] = {}
         self._users = SharedClient(self._producer.close)
 
@@ -145,6 +147,7 @@ class DeadLetterProducer:
                 f"({report.name()}). The consumer will resend it at its next start. "
                 + _remedy_for(report, message)
             )
+        self.last_error.remark = ""
         return report
 
     def _publish(self, topic: str, message: Message, headers: Headers) -> KafkaError | str:

@@ -40,6 +40,7 @@ from saferetry._runtime.status import PartitionStatus
 _FLUSH_INTERVAL = 1.0  # between offset updates while handlers touch no data
 _IDLE_CHECK_INTERVAL = 60.0  # between checks of an idle partition's stored offset
 _PAUSE_WARNING_INTERVAL = 60.0  # between reports of a paused partition, so that alerts keep firing
+_LONG_WAIT = 60.0  # for a server, after which the worker is not ready
 
 _log = logging.getLogger("saferetry")
 
@@ -103,6 +104,7 @@ class Partition:
         is_blocked: Whether it has ended in a pause that only an operator can end, as far as one of
             the app's own servers is the cause.
         rejections: Those that the app's own client has met in the latest calls.
+        stalled_by: The name of the latest error, once it has long been waiting for a server.
         list_length: How many messages a `batch=True` handler is being called with; otherwise 0.
     """
 
@@ -128,6 +130,7 @@ class Partition:
         self.is_blocked = False
         self.list_length = 0
         self.rejections: Rejections | None = None
+        self.stalled_by: str | None = None
 
         self._run_steps = run_steps
         self._are_all_blocked = are_all_blocked
@@ -148,6 +151,7 @@ class Partition:
         # When the stored offset was last written or confirmed.
         self._synced_at = clock.monotonic()
         self._pause = Pause()
+        self._waiting_since = math.inf
 
     @property
     def has_work(self) -> bool:
@@ -375,6 +379,8 @@ class Partition:
         fault = classify(exc, has_authenticated=True)
         is_short = fault.may_pass or isinstance(exc, DeadLetterPendingError)
         self._pause.start(grows=not is_short)
+        # One message that the handler keeps retrying must not take a service out of its rotation.
+        self._note_wait(exc if is_short or self.is_blocked else None)
         if self._pause.take_warning():
             reason = with_reason(error_name(exc), exc)
             if fault is Fault.PERMANENT:
@@ -395,7 +401,19 @@ class Partition:
                     exc=exc,
                 )
 
+    def _note_wait(self, exc: BaseException | None) -> None:
+        """Continue the wait for a server after this error, or end it."""
+        if exc is None:
+            self._waiting_since, self.stalled_by = math.inf, None
+            return
+        now = clock.monotonic()
+        seconds_retrying = (self.seconds_in_flight or 0.0) - self.seconds_working
+        self._waiting_since = min(self._waiting_since, now - seconds_retrying)
+        if now - self._waiting_since >= _LONG_WAIT:
+            self.stalled_by = error_name(exc)
+
     def _end_pause(self) -> None:
+        self._note_wait(None)
         if self._pause.reset():
             _log.info("%s has resumed, and is at offset %s", self.store, self._position)
 

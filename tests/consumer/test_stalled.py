@@ -1,0 +1,91 @@
+"""A consumer that waits or fails names the server's error, and none of its users' data."""
+
+from unittest.mock import Mock
+
+from confluent_kafka import KafkaError
+
+from saferetry._consumer.polling.membership import Membership
+from saferetry._consumer.polling.topic_watch import TopicReplacedError, TopicWatch
+from saferetry._kafka import clients
+from saferetry._kafka.config import KafkaConfig
+from saferetry._kafka.errors import TokenUnavailableError
+from saferetry._runtime.status import StatusReporter
+from tests.consumer.test_waiting import LOCK_TIMEOUT, impatient, troubled_app
+from tests.support import eventually, fail_command
+
+__all__ = ["impatient"]
+
+LONG_WAIT = "saferetry._consumer.processing.partition._LONG_WAIT"
+
+
+def test_only_a_long_wait_for_mongodb_shows_in_the_status(shop, admin, monkeypatch, caplog):
+    monkeypatch.setenv("SAFERETRY_ERROR_DETAILS", "true")  # which must not apply to the probes
+    app = shop.app(handler_retry_ms=100)
+    calls = []
+
+    @app.topic(shop.name)
+    def read(message):
+        calls.append(message)
+        app.client[shop.db.name].other.distinct("n")
+
+    shop.produce([1])
+    outage = fail_command(admin, app_name=shop.name, commands=["distinct"], errorCode=LOCK_TIMEOUT)
+    with outage as end_outage, shop.running(app):
+        eventually(lambda: "is paused" in caplog.text and len(calls) > 3 and app.status().ready)
+        monkeypatch.setattr(LONG_WAIT, 0, raising=False)
+        problem = f"{shop.name}/0 waits at offset 0: OperationFailure 24 LockTimeout"
+        eventually(lambda: app.status().problems == (problem,))
+        assert app.status().live
+        end_outage()
+        eventually(app.status)
+    assert "is not ready: " + problem in caplog.text
+
+
+def test_a_handlers_own_retries_leave_the_worker_ready(shop, monkeypatch, caplog):
+    monkeypatch.setattr(LONG_WAIT, 0, raising=False)
+
+    def call_service(_db):
+        raise ConnectionError
+
+    app, calls = troubled_app(shop, call_service, retry_on=ConnectionError)
+    shop.produce([1])
+    with shop.running(app):
+        eventually(lambda: len(calls) > 3 and app.status().ready)
+    assert "waits at offset" not in caplog.text
+
+
+def test_a_long_rebalance_shows_the_consumers_last_error(driven_clock):
+    seen_by_user = []
+    reporter = StatusReporter("shop", "run")
+    membership = Membership(KafkaConfig("shop", {"error_cb": seen_by_user.append}), reporter)
+    membership.settings["error_cb"](KafkaError(KafkaError._TRANSPORT, "Connection refused"))
+    membership.settings["error_cb"](KafkaError(KafkaError._ALL_BROKERS_DOWN))
+    membership.report(is_reachable=True)
+    driven_clock.advance(60)
+    assert reporter.status().problems[0].endswith("last error: Connection refused")
+    assert len(seen_by_user) == 2
+
+
+def test_a_message_that_a_validator_refuses_is_logged_with_the_code(shop, caplog):
+    shop.db.create_collection("effects", validator={"value": {"$type": "int"}})
+    app = shop.app()
+    shop.add_insert_handler(app, dead_letters=shop.dead)
+    shop.produce(["a customer's name"])
+    shop.consume(app)
+    assert "offset 0: WriteError 121" in caplog.text
+    assert "customer" not in caplog.text
+
+
+def test_a_consumer_that_is_replaced_says_that_it_waits_for_a_token(shop, monkeypatch):
+    def fail(*_):
+        raise TokenUnavailableError
+
+    app = shop.app()
+    shop.add_insert_handler(app)
+    with shop.running(app):
+        eventually(app.status)
+        with monkeypatch.context() as patch:
+            patch.setattr(clients, "group_consumer", fail)
+            patch.setattr(TopicWatch, "check_if_idle", Mock(side_effect=TopicReplacedError))
+            eventually(lambda: "no token for Kafka" in str(app.status()))
+        eventually(app.status)
