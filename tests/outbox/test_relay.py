@@ -1,10 +1,13 @@
 """The relay delivers what was published, and holds back only the topic that refuses a message."""
 
+import time
+
 import pytest
 from pymongo.server_api import ServerApi
 
 import saferetry
 from saferetry import App, events
+from saferetry._kafka import clients
 from saferetry._runtime.blocking import step_runner_for
 from saferetry.errors import ConfigurationError
 from tests.outbox.publisher import TIMEOUT, Publisher
@@ -174,3 +177,18 @@ def test_the_relay_reports_and_can_stop_while_groups_have_no_coordinator(open_sh
             eventually(lambda: cause in "".join(app.status().problems), TIMEOUT)
         assert publisher.outbox.count_documents({}) == 1
         assert publisher.received() == []
+
+
+def test_a_wrong_clock_is_no_reason_to_delete_a_message(shop, publisher, monkeypatch, caplog):
+    class HoursAhead(clients.Producer):
+        def produce(self, *arguments, **options):
+            super().produce(*arguments, **options, timestamp=int(time.time() + 7_200) * 1_000)
+
+    monkeypatch.setattr(clients, "Producer", HoursAhead)
+    strict = f"{shop.name}.strict"
+    shop.kafka.create_topic(strict, config={"message.timestamp.after.max.ms": "3600000"})
+    publisher.publish("a", strict)
+    with publisher.relay():
+        publisher.wait_until_blocked(strict, "INVALID_TIMESTAMP")
+    assert "correct the clock" in caplog.text
+    assert "deleting" not in caplog.text

@@ -40,6 +40,7 @@ _REMEDIES_FOR_BLOCKED_TOPICS = {
     "TOPIC_AUTHORIZATION_FAILED": "Grant the app's Kafka user Write and Read on the topic.",
     "MSG_SIZE_TOO_LARGE": "Raise the topic's max.message.bytes, or the app's message.max.bytes.",
     "INVALID_RECORD": "If the topic is compacted, give the message a key.",
+    "INVALID_TIMESTAMP": "Correct the clock of the workers' hosts, or that of the brokers.",
     "_MSG_TIMED_OUT": "Restore the leaders and replicas of the topic's partitions.",
 }
 _REMEDY_FOR_HELD_MESSAGES = (

@@ -258,6 +258,8 @@ class Term:
         self.run_steps(self.pending.mark(head["_id"], error))
         if error == _TIMED_OUT:  # an outage, which is no reason to give up a message
             detail = f"{error}: restore the brokers, or the leaders of the topic's partitions"
+        elif error == "INVALID_TIMESTAMP":  # the relay sets it, so the message is not at fault
+            detail = f"{error}: correct the clock of this host, or that of the brokers"
         else:
             detail = (
                 f"{error}: check that the topic exists, its ACLs and its limits, or give up the "
