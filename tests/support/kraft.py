@@ -175,6 +175,10 @@ class KraftCluster:
         }
         self._running = ExitStack()
 
+    def configure(self, name: str, value: object) -> None:
+        """Set a property that depends on the nodes' addresses, before they start."""
+        self._properties[name] = value
+
     def start(self, folder: Path) -> None:
         """Start all nodes without any data."""
         for node in self.nodes:

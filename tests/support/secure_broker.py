@@ -33,20 +33,31 @@ class SecureBroker(Broker):
 
     Args:
         folder: Where the broker's key is written.
+        mutual_tls: Whether clients need a certificate too.
+        proxy: The address at which clients reach the secure listener, if not its own.
+
+    Attributes:
+        authority: Has issued the broker's certificate, and may issue those of clients.
+        secure_address: The secure listener as "host:port".
     """
 
-    def __init__(self, folder: Path) -> None:
-        self._authority = trustme.CA()
-        self._secure_address = f"127.0.0.1:{reserve_port()}"
+    def __init__(self, folder: Path, *, mutual_tls: bool = False, proxy: str | None = None) -> None:
+        self.authority = trustme.CA()
+        self.secure_address = f"127.0.0.1:{reserve_port()}"
+        self._advertised = proxy or self.secure_address
         keystore = folder / "keystore.pem"
-        keystore.write_bytes(keystore_of(self._authority.issue_cert("127.0.0.1")))
+        keystore.write_bytes(keystore_of(self.authority.issue_cert("127.0.0.1")))
+        truststore = folder / "truststore.pem"
+        self.authority.cert_pem.write_to_path(truststore)
         properties = {
-            "listeners": f"SASL_SSL://{self._secure_address}",
+            "listeners": f"SASL_SSL://{self.secure_address}",
             "listener.security.protocol.map": (
                 "PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SASL_SSL:SASL_SSL"
             ),
             "ssl.keystore.type": "PEM",
             "ssl.keystore.location": keystore,
+            "ssl.truststore.type": "PEM",
+            "ssl.truststore.location": truststore,
             "sasl.enabled.mechanisms": "SCRAM-SHA-512,OAUTHBEARER",
             "listener.name.sasl_ssl.oauthbearer.sasl.jaas.config": (  # accepts unsigned tokens
                 "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required "
@@ -58,8 +69,13 @@ class SecureBroker(Broker):
             "connections.max.reauth.ms": 3_600_000,  # so that a login ends with its token
             "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
             "super.users": "User:ANONYMOUS",
+            "listener.name.sasl_ssl.ssl.client.auth": "required" if mutual_tls else "none",
         }
-        super().__init__(KraftCluster(1, properties))
+        cluster = KraftCluster(1, properties)
+        cluster.configure(
+            "advertised.listeners", f"PLAINTEXT://{cluster.address},SASL_SSL://{self._advertised}"
+        )
+        super().__init__(cluster)
 
     def create_user(self, permissions: Iterable[Permission]) -> dict[str, Any]:
         """Create a user with these permissions only, and return its librdkafka settings."""
@@ -72,9 +88,9 @@ class SecureBroker(Broker):
         of_user = AclBindingFilter("ANY", None, "ANY", f"User:{user}", None, "ANY", "ANY")
         eventually(lambda: len(self.admin.describe_acls(of_user).result()) == len(acls), _TIMEOUT)
         return {
-            "bootstrap.servers": self._secure_address,
+            "bootstrap.servers": self._advertised,
             "security.protocol": "SASL_SSL",
-            "ssl.ca.pem": self._authority.cert_pem.bytes().decode(),
+            "ssl.ca.pem": self.authority.cert_pem.bytes().decode(),
             "sasl.mechanism": "SCRAM-SHA-512",
             "sasl.username": user,
             "sasl.password": password,
