@@ -76,6 +76,7 @@ class Inputs:
         self._spent: dict[int, object] = {}
         self._known_earlier: dict[int, object] = {}
         self._postponed: list[Start] = []
+        self._read_up_to: dict[int, int | None] = {}  # before a postponed file was rewound
         self._shared: set[int] = set()
         self._adapted: dict[int, object] = {}
         self._adapters = ExitStack()
@@ -127,6 +128,8 @@ class Inputs:
         self._blocks.close()
         used: list[tuple[object, int | None]] = []
         for address, start in self._starts.items():
+            if address in self._read_up_to and not has_advanced(start):
+                _seek(start.found.value, self._read_up_to[address])  # its holder has not gone back
             if address not in self._shared and has_advanced(start):
                 if start.position and not start.found.is_data and is_seekable(start.found.value):
                     self._postponed.append(start)
@@ -148,6 +151,7 @@ class Inputs:
         self.rewind()
         while self._postponed:
             start = self._postponed.pop()
+            self._read_up_to[id(start.found.value)] = position_of(start.found.value)
             if not _seek(start.found.value, start.position):
                 self._spent[id(start.found.value)] = start.found.value
 

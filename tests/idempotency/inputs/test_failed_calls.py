@@ -64,6 +64,22 @@ async def test_the_loop_over_an_archive_goes_on_after_a_bad_member(service, arch
     assert service.stored("is_whole") == [True] * 5
 
 
+async def test_the_loop_over_an_archive_goes_on_after_a_failed_rerun(service, archive_file):
+    @service.once(same=(), retry_on=BusyError)
+    async def load(key, archive, member):
+        is_whole = archive.extractfile(member).read() == MEMBERS[key]
+        if service.runs == 3:
+            raise BusyError
+        await service.insert(key, is_whole=is_whole)
+
+    with tarfile.open(fileobj=archive_file, mode="r|") as archive:
+        for member in archive:
+            with suppress(tarfile.StreamError):
+                await done(load(member.name, archive, member))
+
+    assert service.stored("is_whole") == [True] * 5
+
+
 @pytest.mark.parametrize("case", ["alone", "nested", "deliver_twice"])
 async def test_a_rerun_reads_the_same_part_of_the_callers_own_file(service, archive_file, case):
     reader = Reader(archive_file if case == "deliver_twice" else io.BytesIO(SMALL))
