@@ -129,7 +129,13 @@ class StartResolver:
         if not is_foreign(committed, store) or committed.offset == stored:
             return True
         if self._keeps_metadata is None:
-            self._keeps_metadata = bool(committed.metadata) or self._probe_metadata(committed)
+            has_metadata = bool(committed.metadata)
+            self._keeps_metadata = has_metadata or keeps_metadata(self._consumer, committed)
+            if self._keeps_metadata is False:
+                _log.warning(
+                    "this broker does not store offset metadata: if a tool moves the group's "
+                    "offset forward, the change is ignored"
+                )
         if not self._keeps_metadata:
             return self._keeps_metadata is not None
 
@@ -148,15 +154,6 @@ class StartResolver:
             self._run_steps(store.advance(committed.offset, pending_dead_letter=pending))
             self._run_steps(store.load())
         return True
-
-    def _probe_metadata(self, committed: TopicPartition) -> bool | None:
-        is_kept = keeps_metadata(self._consumer, committed)
-        if is_kept is False:
-            _log.warning(
-                "this broker does not store offset metadata: if a tool moves the group's offset "
-                "forward, the change is ignored"
-            )
-        return is_kept
 
 
 def keeps_metadata(consumer: Consumer, committed: TopicPartition) -> bool | None:
