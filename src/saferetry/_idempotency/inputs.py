@@ -128,7 +128,7 @@ class Inputs:
         self._blocks.close()
         used: list[tuple[object, int | None]] = []
         for address, start in self._starts.items():
-            if address in self._read_up_to and not has_advanced(start):
+            if address in self._read_up_to.keys() - self._shared and not has_advanced(start):
                 _seek(start.found.value, self._read_up_to[address])  # its holder has not gone back
             if address not in self._shared and has_advanced(start):
                 if start.position and not start.found.is_data and is_seekable(start.found.value):
@@ -158,6 +158,7 @@ class Inputs:
     def rule_out_rerun(self) -> None:
         """Leave the files that move only for a rerun where the failed attempt has left them."""
         self._postponed.clear()
+        self._read_up_to.clear()
 
     def release(self) -> None:
         """End the call, and leave its input as usable as it would be without saferetry."""

@@ -141,3 +141,18 @@ async def test_the_body_behind_a_parsed_form_is_empty_as_ever(service, error, is
         environ["CONTENT_TYPE"] = "application/x-www-form-urlencoded"
     with FLASK_APP.request_context(environ):
         assert await done(submit("k")) == b""
+
+
+async def test_an_on_failure_that_raises_leaves_the_file_to_the_last_attempt(service, archive_file):
+    async def reraise(failure):
+        raise failure.exception
+
+    @service.once(same=(), retry_on=BusyError, on_failure=service.api.function(reraise))
+    async def load(key, reader):
+        reader.file.read(service.runs)
+        raise BusyError if service.runs == 1 else LookupError
+
+    archive_file.read(10)
+    with pytest.raises(LookupError):
+        await done(load("k", Reader(archive_file)))
+    assert archive_file.tell() == 12
