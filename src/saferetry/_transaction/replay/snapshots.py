@@ -13,14 +13,16 @@ from uuid import UUID
 
 import bson
 from bson import Binary, Decimal128, Int64, ObjectId, Timestamp
-from bson.codec_options import CodecOptions
+from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.errors import InvalidBSON
 from bson.raw_bson import RawBSONDocument
 
-from saferetry._driver.encoders import LOSSLESS, has_own_encoder
+from saferetry._driver.encoders import has_own_encoder
 from saferetry._driver.types import Document
 from saferetry._values.serialization import SCALAR_TYPES
 
+# What these options decode is encoded to the same bytes again.
+_LOSSLESS = CodecOptions(RawBSONDocument, datetime_conversion=DatetimeConversion.DATETIME_MS)
 _SET_ANEW_ON_EACH_SEND = frozenset(
     {"getMore", "lsid", "maxTimeMS", "readConcern", "startTransaction", "txnNumber"}
     | {"$clusterTime", "$db"}
@@ -51,7 +53,7 @@ def snapshot(value: Any, codec: CodecOptions[Any]) -> Any:
 
 def encoded(document: Document, codec: CodecOptions[Any]) -> RawBSONDocument:
     """Return a document as BSON, which no longer depends on its codec options."""
-    return RawBSONDocument(bson.encode(document, codec_options=codec), LOSSLESS)
+    return RawBSONDocument(bson.encode(document, codec_options=codec), _LOSSLESS)
 
 
 def _copy(value: Any, codec: CodecOptions[Any]) -> Any:
@@ -68,7 +70,7 @@ def _copy(value: Any, codec: CodecOptions[Any]) -> Any:
         return [part if type(part) in _IMMUTABLE else _copy(part, codec) for part in value]
     if isinstance(value, Mapping) and not isinstance(value, RawBSONDocument):
         return {name: _copy(part, codec) for name, part in value.items()}
-    return RawBSONDocument(bson.encode({"value": value}, codec_options=codec), LOSSLESS)["value"]
+    return RawBSONDocument(bson.encode({"value": value}, codec_options=codec), _LOSSLESS)["value"]
 
 
 def with_id(document: Document) -> Document:
@@ -77,7 +79,7 @@ def with_id(document: Document) -> Document:
         with suppress(InvalidBSON):
             if "_id" not in document:
                 body = bson.encode({"_id": ObjectId()})[4:-1] + bytes(document.raw[4:])
-                return RawBSONDocument((len(body) + 4).to_bytes(4, "little") + body, LOSSLESS)
+                return RawBSONDocument((len(body) + 4).to_bytes(4, "little") + body, _LOSSLESS)
     return document
 
 
