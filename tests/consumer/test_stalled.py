@@ -89,3 +89,14 @@ def test_a_consumer_that_is_replaced_says_that_it_waits_for_a_token(shop, monkey
             patch.setattr(TopicWatch, "check_if_idle", Mock(side_effect=TopicReplacedError))
             eventually(lambda: "no token for Kafka" in str(app.status()))
         eventually(app.status)
+
+
+def test_a_missing_primary_is_reported_with_the_drivers_error(shop, admin, monkeypatch):
+    monkeypatch.setattr("saferetry._consumer.polling.consumer._ELECTION_GRACE", 0)
+    app = shop.app()
+    shop.add_insert_handler(app)
+    commands = ["hello", "isMaster", "find", "aggregate", "distinct"]
+    with shop.running(app):
+        eventually(app.status)
+        with fail_command(admin, app_name=shop.name, commands=commands, closeConnection=True):
+            eventually(lambda: "MongoDB has no primary; AutoReconnect" in app.status().problems)
