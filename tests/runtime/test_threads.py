@@ -1,5 +1,6 @@
 """No thread of a run ends unnoticed, even if it raises a `KafkaError`, which is no exception."""
 
+import asyncio
 import sys
 from contextlib import closing
 from unittest.mock import Mock
@@ -96,6 +97,18 @@ def test_an_async_handler_ends_the_run_and_not_its_event_loop(shop, end, error):
     with pytest.raises(error), shop.running(app, shutdown_timeout=2) as run:
         eventually(run.done)
     assert not shop.stored_offsets
+
+
+def test_a_background_task_that_exits_ends_the_run(shop):
+    app = shop.app(client=saferetry.AsyncMongoClient)
+
+    @app.topic(shop.name)
+    async def start_watchdog(message):
+        asyncio.get_running_loop().call_soon(sys.exit, 3)
+
+    shop.produce([1])
+    with pytest.raises(SystemExit, match="3"), shop.running(app) as run:
+        eventually(run.done)
 
 
 def test_the_relay_gets_the_error_of_its_leases_thread(monkeypatch):

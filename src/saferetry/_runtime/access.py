@@ -17,7 +17,7 @@ from saferetry._base.error_codes import is_token_failure
 from saferetry._base.steps import Steps, current_task
 from saferetry._driver.backend import is_async
 from saferetry._driver.types import AnyClient
-from saferetry._runtime.blocking import ensure_event_loop, step_runner_for
+from saferetry._runtime.blocking import ensure_event_loop, step_runner_for, stop_at_exit_of_task
 from saferetry._runtime.retrying import StoppedError
 from saferetry._runtime.supervisor import Supervisor, briefly, join_all, wait_until
 from saferetry._transaction.base import Transaction
@@ -49,6 +49,7 @@ class ClientAccess:
 
     def __init__(self, client: AnyClient, supervisor: Supervisor) -> None:
         ensure_event_loop(client)
+        stop_at_exit_of_task(client, supervisor)
         self._run_steps = step_runner_for(client)
         self._is_async = is_async(client)
         self._supervisor = supervisor

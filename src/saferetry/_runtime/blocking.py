@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-from contextlib import suppress
 from typing import Protocol, TypeVar
+from weakref import WeakKeyDictionary
 
 from saferetry._base.deadline import Deadline
 from saferetry._base.steps import Steps, run, run_async
@@ -14,10 +14,12 @@ from saferetry._base.validation import require
 from saferetry._driver.backend import event_loop_of, is_async, tie_to_event_loop
 from saferetry._driver.types import AnyClient
 from saferetry._retry.client_state import state_of
+from saferetry._runtime.supervisor import Supervisor
 
 T = TypeVar("T")
 
 _choosing_loop = threading.Lock()
+_loops_of_runs = WeakKeyDictionary[Supervisor, asyncio.AbstractEventLoop | None]()
 
 
 class StepRunner(Protocol):
@@ -38,11 +40,23 @@ def start_event_loop() -> asyncio.AbstractEventLoop:
 
 
 def _keep_running(loop: asyncio.AbstractEventLoop) -> None:
-    """Resume after a task's exit, which asyncio raises here before it tells the waiting thread."""
+    """Let a task's exit end the runs that use a loop, but not the loop: their shutdown needs it."""
     while True:
-        with suppress(SystemExit, KeyboardInterrupt):
-            loop.run_forever()
-            return
+        try:
+            return loop.run_forever()
+        except (SystemExit, KeyboardInterrupt):
+            with _choosing_loop:
+                supervisors = [each for each, used in _loops_of_runs.items() if used is loop]
+            for supervisor in supervisors:
+                with supervisor.stop_on_error():
+                    raise
+
+
+def stop_at_exit_of_task(client: AnyClient, supervisor: Supervisor) -> None:
+    """End a run if any task in its client's background loop calls `sys.exit`."""
+    if is_async(client):
+        with _choosing_loop:
+            _loops_of_runs[supervisor] = event_loop_of(client)
 
 
 def ensure_event_loop(client: AnyClient) -> None:
