@@ -21,14 +21,15 @@ _TLS_FILES = ("ssl.ca.location", "ssl.certificate.location", "ssl.key.location",
 def login_probe(settings: Mapping[str, object]) -> Callable[[], bool]:
     """Return a function that logs in with new clients, and says whether that has worked."""
     loaded = _read_tls_files(settings)
-    original = {name: value for name, value in settings.items() if name not in loaded}
-    original |= {name.replace(".location", ".pem"): text for name, text in loaded.items()}
 
     def is_accepted() -> bool:
+        renewed = dict(loaded.items() - _read_tls_files(settings).items())
+        if _KEYSTORE in renewed:  # librdkafka takes that only from a file
+            return False
+        original = {name: value for name, value in settings.items() if name not in renewed}
+        original |= {name.replace(".location", ".pem"): text for name, text in renewed.items()}
         try:
-            if _read_tls_files(settings) != loaded:
-                if _KEYSTORE in loaded:  # librdkafka takes that only from a file
-                    return False
+            if renewed:
                 check_login(original)
             check_login(settings)
         except SafeRetryError:
