@@ -13,8 +13,8 @@ from saferetry._consumer.service import ConsumerService
 from saferetry._kafka import clients
 from saferetry._kafka.cluster import Cluster
 from saferetry.errors import ConfigurationError, SafeRetryError
-from tests.health.conftest import gauge
 from tests.support import PATIENCE, eventually
+from tests.support.gauges import gauge
 from tests.support.group import use_consumer
 from tests.support.secure_broker import SecureBroker
 from tests.support.tcp_proxy import TcpProxy
