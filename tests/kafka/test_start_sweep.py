@@ -17,7 +17,7 @@ from tests.support.tcp_proxy import TcpProxy
 
 __all__ = ["project"]
 
-pytestmark = [pytest.mark.apache_kafka, pytest.mark.slice, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.apache_kafka, pytest.mark.whole_table, pytest.mark.timeout(1200)]
 
 OUTAGE = 12  # seconds; longer than a client waits for its first token, or for a request
 CLIENTS = 6  # two for metadata, the dead letters', the group's, and two of the relay

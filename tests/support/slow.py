@@ -54,6 +54,7 @@ SLOW = (
     "consumer/test_offsets.py",
     "consumer/test_start.py",
     "logins/test_rejections.py",
+    "runtime/test_threads.py",
 )
 
 
