@@ -26,8 +26,10 @@ def expected_error(route, cell):
     """Return a part of the error that a cell must raise, or None if its handler must run."""
     if route in BY_VALUE and cell.endswith("script"):
         return ADVICE
-    if route in BY_VALUE and "once, class method" in cell and sys.version_info >= (3, 13):
-        return ADVICE  # Python binds it itself, and cloudpickle sends such a method by value
+    if cell == "once, class method, module" and sys.version_info >= (3, 13):
+        # Python binds it itself, and these libraries take such a method apart.
+        errors = {"cloudpickle": ADVICE, "Dask's processes": ADVICE, "dill": "PicklingError"}
+        return errors.get(route)
     if route == "Django's signals" and cell.startswith(("topic", "after_commit")):
         return "TypeError"  # these take neither a `signal` nor a `sender`
     if route == "Django's signals" and cell.startswith("handler"):
