@@ -41,9 +41,10 @@ def short_socket_timeout(command: str, *, times: float = math.inf) -> Iterator[N
     """Make sync clients wait only briefly for the replies to the next commands of this name."""
     original = Connection.apply_timeout
 
-    def apply_timeout(connection: Connection, cmd: Any) -> float | None:
+    def apply_timeout(connection: Connection, *args: Any) -> float | None:
         nonlocal times
-        timeout = original(connection, cmd)
+        timeout = original(connection, *args)
+        cmd = args[-1]  # PyMongo 4.17 passes the client before it
         if times > 0 and command in (cmd or ()):
             times -= 1
             connection.set_conn_timeout(0.2)
