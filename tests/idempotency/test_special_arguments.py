@@ -1,5 +1,7 @@
 """The reset of arguments that hold a proxy, a cached collection or a resource of their own."""
 
+import asyncio
+import gc
 import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
@@ -221,3 +223,14 @@ async def test_a_failed_copy_does_not_delete_the_originals_file(service, tmp_pat
         await done(store("k", Upload(path, file)))
 
     assert service.stored("text") == ["30 cents"]
+
+
+async def test_a_service_that_holds_the_event_loop_prints_no_error(monkeypatch):
+    """The async client of PyMongo 4.17 is such a service."""
+    printed = []
+    monkeypatch.setattr("sys.unraisablehook", printed.append)
+    shared = Plain(loop=asyncio.get_running_loop())
+
+    assert run_thrice(lambda given: given is shared, shared) == [True] * 3
+    gc.collect()
+    assert printed == []

@@ -17,6 +17,7 @@ from __future__ import annotations
 import copy
 import copyreg
 import operator
+from asyncio import BaseEventLoop
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -133,6 +134,9 @@ class DeepCopier:
 
     def _copy_object(self, value: Any) -> object:
         kind: type = type(value)
+        if issubclass(kind, BaseEventLoop):
+            # The remains of a failed copy would print an error when they are collected.
+            raise copy.Error("an event loop cannot be copied")
         base: Any = native_base_of(kind)
         clone = self._remember(value, base.__new__(kind))
         if kind not in CONTAINERS:
