@@ -234,3 +234,16 @@ async def test_a_service_that_holds_the_event_loop_prints_no_error(monkeypatch):
     assert run_thrice(lambda given: given is shared, shared) == [True] * 3
     gc.collect()
     assert printed == []
+
+
+def test_an_object_that_holds_a_closed_event_loop_is_reset():
+    """A semaphore keeps the loop of an `asyncio.run` that has ended."""
+
+    def add_fee(order):
+        order.cents += 10
+        return order.cents
+
+    loop = asyncio.new_event_loop()
+    loop.close()
+
+    assert run_thrice(add_fee, Plain(cents=100, loop=loop)) == [110] * 3

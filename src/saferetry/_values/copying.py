@@ -134,9 +134,9 @@ class DeepCopier:
 
     def _copy_object(self, value: Any) -> object:
         kind: type = type(value)
-        if issubclass(kind, BaseEventLoop):
+        if issubclass(kind, BaseEventLoop) and not value.is_closed():
             # The remains of a failed copy would print an error when they are collected.
-            raise copy.Error("an event loop cannot be copied")
+            raise copy.Error("an open event loop cannot be copied")
         base: Any = native_base_of(kind)
         clone = self._remember(value, base.__new__(kind))
         if kind not in CONTAINERS:
