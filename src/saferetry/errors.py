@@ -92,8 +92,8 @@ def may_have_been_applied(error: BaseException) -> bool:
     An error that leaves a handler is True too, but a handler is always safe to call again.
 
     A call in a `finally` or `except` block can fail while the error of a write is being handled.
-    Its error is then True if the write's is. It can be False if the write has succeeded, was
-    cancelled or used a plain PyMongo client, or if you have caught the write's error earlier.
+    Its error is then True if the write's is. However, it can be False if the write has succeeded,
+    was cancelled or used a plain PyMongo client, or if you have caught the write's error earlier.
     Therefore, never repeat a write together with its clean-up.
 
     Motor hides who has called it. Under an ODM on Motor, such as ODMantic's `AIOEngine`, the answer
