@@ -32,7 +32,10 @@ def replica_set():
 
 @pytest.fixture(scope="package")
 def lagging_cluster():
-    with ShardedCluster(replicated=["b"]) as cluster:
+    # A primary mirrors 1% of its queries to the secondaries. On MongoDB 6.0, the first of those can
+    # make it lock the whole database, which stalls every call behind a test's open transaction.
+    parameters = {"mirrorReads": "{samplingRate: 0}"}
+    with ShardedCluster(replicated=["b"], parameters=parameters) as cluster:
         yield cluster
 
 
