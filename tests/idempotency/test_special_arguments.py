@@ -243,7 +243,7 @@ def test_an_object_that_holds_a_closed_event_loop_is_reset():
         order.cents += 10
         return order.cents
 
-    loop = asyncio.new_event_loop()
+    loop = asyncio.BaseEventLoop()  # that of Unix can have an uncopyable part on Python 3.14
     loop.close()
 
     assert run_thrice(add_fee, Plain(cents=100, loop=loop)) == [110] * 3
