@@ -41,10 +41,11 @@ def short_socket_timeout(command: str, *, times: float = math.inf) -> Iterator[N
     """Make sync clients wait only briefly for the replies to the next commands of this name."""
     original = Connection.apply_timeout
 
-    def apply_timeout(connection: Connection, *args: Any) -> float | None:
+    def apply_timeout(connection: Connection, *args: Any, **kwargs: Any) -> float | None:
         nonlocal times
-        timeout = original(connection, *args)
-        cmd = args[-1]  # PyMongo 4.17 passes the client before it
+        timeout = original(connection, *args, **kwargs)
+        # Cursors pass the command by keyword, and PyMongo 4.17 passes the client before it.
+        cmd = kwargs["cmd"] if "cmd" in kwargs else args[-1]
         if times > 0 and command in (cmd or ()):
             times -= 1
             connection.set_conn_timeout(0.2)
