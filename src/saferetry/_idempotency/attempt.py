@@ -20,7 +20,6 @@ from saferetry._base.error_codes import (
 from saferetry._base.steps import Steps
 from saferetry._driver.backend import backend_of
 from saferetry._driver.types import AnyClient
-from saferetry._idempotency import odm_saves
 from saferetry._idempotency.model import (
     AlreadyCompletedError,
     Committed,
@@ -31,8 +30,9 @@ from saferetry._idempotency.model import (
     Unavailable,
     UnitOfWork,
 )
-from saferetry._idempotency.odm import capture, restorable_in
 from saferetry._idempotency.recording import has_done_work, record_without_work
+from saferetry._idempotency.reset import odm_saves
+from saferetry._idempotency.reset.odm import capture, restorable_in
 from saferetry._idempotency.store import RecordStore, prepare_result
 from saferetry._idempotency.ttl_index import confirm_indexes, note_store
 from saferetry._identity.call import CallIdentity

@@ -12,11 +12,11 @@ from typing import Any
 from saferetry._base.blame import UnusableValueError
 from saferetry._base.steps import Steps
 from saferetry._driver.types import Document
-from saferetry._idempotency.arguments import ArgumentSnapshot
 from saferetry._idempotency.handler import Handler
-from saferetry._idempotency.input_search import requests_of
-from saferetry._idempotency.inputs import Inputs
 from saferetry._idempotency.model import Failure
+from saferetry._idempotency.reset.arguments import ArgumentSnapshot
+from saferetry._idempotency.reset.input_search import requests_of
+from saferetry._idempotency.reset.inputs import Inputs
 from saferetry._idempotency.store import load_result
 from saferetry._identity.call import CallIdentity
 from saferetry._identity.messages import holds_messages

@@ -19,9 +19,9 @@ from saferetry._driver.binding import transaction_of
 from saferetry._driver.hooks import intercept_replies
 from saferetry._driver.operation import WRITE_COMMANDS
 from saferetry._driver.types import AnyClient, AnySession, Document
-from saferetry._idempotency.arguments import copy_if_possible
-from saferetry._idempotency.input_search import requests_of
-from saferetry._idempotency.inputs import Inputs
+from saferetry._idempotency.reset.arguments import copy_if_possible
+from saferetry._idempotency.reset.input_search import requests_of
+from saferetry._idempotency.reset.inputs import Inputs
 from saferetry._idempotency.store import StoreObserver, observers
 from saferetry._identity.call import CallIdentity
 from saferetry._transaction.base import Transaction

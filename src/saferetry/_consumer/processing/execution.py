@@ -26,7 +26,7 @@ from saferetry._idempotency.model import (
     Outcome,
     Retry,
 )
-from saferetry._idempotency.odm_saves import preparing_attempt
+from saferetry._idempotency.reset.odm_saves import preparing_attempt
 from saferetry._identity.call import CallIdentity
 from saferetry._kafka.messages import origin_of
 from saferetry._retry.client_state import state_of

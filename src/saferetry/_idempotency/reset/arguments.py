@@ -12,8 +12,8 @@ from typing import Any, TypeVar, cast
 from bson import SON, ObjectId
 
 from saferetry._driver.topology import namespace_of
-from saferetry._idempotency.changes import ChangeWatch
-from saferetry._idempotency.odm import DocumentSnapshot
+from saferetry._idempotency.reset.changes import ChangeWatch
+from saferetry._idempotency.reset.odm import DocumentSnapshot
 from saferetry._identity.canonical import too_deep
 from saferetry._identity.messages import (
     MessageSnapshot,
