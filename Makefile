@@ -92,7 +92,7 @@ PIP_INSTALL_UNPINNED := $(BIN)/python -m pip install $(PIP_OPTIONS)
 # The wheel's venv serves one run, which imports few of its modules.
 PIP_INSTALL_FOR_WHEEL := $(BIN)/python -I -m pip --python .out/venv install $(PIP_OPTIONS) $(PINNED) --no-compile
 PINNED_EXTRAS := cli kafka lab prometheus pydantic testing
-PINNED_GROUPS := agents build chart coverage dev docs ecosystem greenlets pyright examples/order_service/pyproject.toml:dev
+PINNED_GROUPS := agents build chart coverage dev docs ecosystem pyright with-gil examples/order_service/pyproject.toml:dev
 PARALLEL = --numprocesses $(WORKERS) --dist loadgroup
 # A failed test is never rerun: it may have found a lost write.
 PYTEST = $(BIN)/pytest $(PARALLEL)
@@ -138,7 +138,7 @@ $(VENV)/.lab: pyproject.toml constraints.txt $(VENV)/.pip
 
 # Free-threaded Python has no wheels of gevent and py-rattler, so it uses the MongoDB that another has downloaded.
 IS_FREE_THREADED = $(filter 1,$(shell $(BIN)/python -c 'import sysconfig; print(sysconfig.get_config_var("Py_GIL_DISABLED"))'))
-WITH_GIL := --editable '.[kafka,lab,testing]' --group greenlets
+WITH_GIL := --editable '.[kafka,lab,testing]' --group with-gil
 WITHOUT_GIL := --editable '.[cli,kafka,testing]' filelock platformdirs
 
 $(VENV)/.dev: pyproject.toml constraints.txt $(VENV)/.pip
