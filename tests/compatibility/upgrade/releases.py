@@ -23,6 +23,7 @@ COMMITS = {
     "0.7": "82b8c93",
     "0.8": "d023cd5",
     "0.9": "2184b6b",
+    "0.10": "7cccaf0",
 }
 
 uses_deprecated_api = pytest.mark.filterwarnings("ignore:.*docs/upgrading.md")
