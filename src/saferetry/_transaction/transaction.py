@@ -57,6 +57,9 @@ _POLL_INTERVAL = 0.001  # seconds
 _KILL_TIMEOUT = 2.0  # seconds
 _SLOW_STATEMENT = 0.1  # seconds after which it may have waited for a call with the same key
 _INDEX_OPERATIONS = ("createIndexes", "listIndexes")  # idempotent, but not allowed in transactions
+# The command behind `server_info`. It involves no data, and libraries send it when first used.
+_BUILD_INFO = ("buildinfo", "buildInfo")
+_RUN_OUTSIDE = _INDEX_OPERATIONS + _BUILD_INFO
 _CLOSED_TO_STATEMENTS = frozenset({State.COMMITTING, State.COMMITTED, State.ABORTED})
 
 # Transactions do not support "linearizable". "majority" is as recent, whereas "snapshot" can miss
@@ -384,7 +387,7 @@ class ServerTransaction(Transaction, StatementExecutor):
             self.lifecycle.interrupt_if_doomed()
             self._undo_if_rolled_back()
             self._refuse_if_unsupported(operation)
-            if operation.name in _INDEX_OPERATIONS:
+            if operation.name in _RUN_OUTSIDE:
                 return (yield from self._execute_outside(operation))
             contention = self.budget.contention
             started = clock.monotonic() - contention.seconds_behind_others
@@ -404,7 +407,7 @@ class ServerTransaction(Transaction, StatementExecutor):
             self._lock.release(ticket)
 
     def _execute_outside(self, operation: Operation) -> Steps[Any]:
-        """Run an index operation outside the transaction."""
+        """Run an index operation, or `server_info`, outside the transaction."""
         # An index build would wait for this transaction's locks. Behind a load balancer, any
         # operation could wait for the connection that the transaction has pinned.
         if operation.name == "createIndexes" or self._client.options.load_balanced:
@@ -462,7 +465,7 @@ class ServerTransaction(Transaction, StatementExecutor):
 
     def _refuse_if_unsupported(self, operation: Operation) -> None:
         """Refuse an operation that a transaction cannot roll back."""
-        if operation.is_run_command:
+        if operation.is_run_command and operation.name not in _BUILD_INFO:
             raise self.refuse("db.command", f"use the collection's methods, {OR_OUTSIDE}")
         if operation.is_aggregate_write:
             raise self.refuse("$out and $merge", f"aggregate after the handler, {OR_OUTSIDE}")
