@@ -15,6 +15,7 @@ from typing import Any
 import bson
 
 from saferetry._base.blame import UnusableValueError
+from saferetry._base.flask_request import current_flask_request
 from saferetry._driver.types import AnyClient
 from saferetry._values.adapter import MismatchError, UnusableTypeError, data_in
 from saferetry._values.declared import DeclaredType
@@ -37,6 +38,7 @@ _log = logging.getLogger("saferetry")
 
 _MAX_BYTES_OF_BOTH_FORMS = MAX_DOCUMENT_BYTES - 2**16  # leaves room for the document's other fields
 _INT32_RANGE = range(-(2**31), 2**31)
+_HTTP_STATUSES = range(200, 600)
 
 
 @dataclass(slots=True)
@@ -96,6 +98,11 @@ class ValueCodec:
         if self._type.is_plain:
             if is_write_result(value):
                 self._warn_once(f"so callers get None: annotate it as {type(value).__name__}")
+            elif kind is tuple and self._name == "return" and _is_flask_response(plain):
+                self._warn_once(
+                    "so callers get a list instead of its tuple. If a view returns that list, "
+                    "Flask sends it as JSON with status 200: return tuple(result) from the view"
+                )
             return Encoded(decoded, plain)
         try:
             typed, rebuilt = self._type.dump(value)
@@ -181,6 +188,14 @@ class ValueCodec:
         if not self._has_warned:
             self._has_warned = True
             _log.warning("%s is stored as plain BSON, %s", self._subject, reason)
+
+
+def _is_flask_response(items: object) -> bool:
+    """Return whether these may be a body and a status, for the request that Flask is serving."""
+    match items:
+        case [_, int(status)] | [_, int(status), _]:
+            return status in _HTTP_STATUSES and current_flask_request() is not None
+    return False
 
 
 def _refusal_of(value: object, client: AnyClient) -> Exception | None:
