@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import math
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from itertools import count
 from typing import Any, cast
 
@@ -49,6 +49,7 @@ from saferetry._transaction.cleanup import SessionCleanup
 from saferetry._transaction.contention import QueuedWriteError, WrittenDocuments
 from saferetry._transaction.durability import majority_wait, wait_until_durable
 from saferetry._transaction.queues import QUEUES, Documents
+from saferetry._transaction.polling import WATCH_AFTER, PollingWatch
 from saferetry._transaction.replay.cursors import ServerCursors
 from saferetry._transaction.replay.log import StatementLog
 from saferetry._transaction.replay.rejections import RejectionGuard
@@ -97,7 +98,12 @@ class StatementSender(CommandObserver):
         self._cursors = ServerCursors(session.client)
         self._backoff_ended_at = -math.inf
         self._search: RejectionSearch | None = None  # for the bulk write in flight
+        self._watched_from = clock.monotonic() + WATCH_AFTER
         observe(session, self)
+
+    @cached_property
+    def _polling(self) -> PollingWatch:
+        return PollingWatch(self._comment, self._log)
 
     def send(self, operation: Operation) -> Steps[Any]:
         """Send a statement and return its result, retrying transient errors within the budget."""
@@ -150,6 +156,8 @@ class StatementSender(CommandObserver):
                         raise
             else:
                 self._log.append(operation)
+                if started > self._watched_from:
+                    self._polling.on_statement(operation)
                 if QUEUES.by_document:
                     self._budget.contention.on_answer(self._written)
                 self.resume_paced_calls(attempt)

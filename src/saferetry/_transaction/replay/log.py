@@ -126,6 +126,11 @@ class StatementLog:
         """The latest reply to the statement in flight; empty if it has had none."""
         return self._exchange.last_reply
 
+    @property
+    def last_observation(self) -> Observation | None:
+        """The hashes of that reply; None if it cannot be compared."""
+        return self._exchange.observation
+
     def collections(self, *, only_written: bool) -> set[str]:
         """Return the full names of the collections that the logged statements use. Thread-safe."""
         statements = [each for each in self._statements.copy() if each.wrote or not only_written]
