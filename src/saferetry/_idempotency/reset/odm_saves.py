@@ -9,12 +9,14 @@ values into it. The state before that is known, and a rollback resets the object
 
 from __future__ import annotations
 
+import inspect
 import sys
 import threading
 from collections.abc import Callable, Collection, Container, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import partial, wraps
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -157,20 +159,24 @@ def _undo_refreshes(
 
 @contextmanager
 def _refreshing(
-    document: object, client: object, *, writes: bool, is_changed: bool
+    document: object,
+    get_client: Callable[[], object],
+    *,
+    writes: bool,
+    is_changed: Callable[[], bool],
 ) -> Iterator[None]:
     """Let a rollback undo what this block copies from the database into a document.
 
     Args:
         document: the object that receives the values.
-        client: the client that fetches them.
+        get_client: returns the client that fetches them. It is called only in a handler.
         writes: whether the block itself writes.
-        is_changed: whether the document has unsaved changes, which the attempt may have made.
+        is_changed: tells whether the document has unsaved changes, which the attempt may have made.
     """
     address = id(document)
     transaction = current_transaction.get()
     usage = None if transaction is None else _usages.get(transaction)
-    if not (usage and transaction and transaction.session.client is client):
+    if not (usage and transaction and transaction.session.client is get_client()):
         yield
         _refreshed_by.pop(address, None)
         return
@@ -179,7 +185,7 @@ def _refreshing(
     if refresh is None and (writes or any(map(transaction.write_count, scopes))):
         was_saved = address in _stale or address in usage.saved
         refresh = _Refresh(document, usage.capture(document), was_saved)
-        if is_changed and address not in usage.loaded:
+        if address not in usage.loaded and is_changed():
             usage.older[address] = type(document).__name__
     yield
     _refreshed_by[address] = transaction
@@ -197,8 +203,13 @@ def _on_loaded(document: object) -> None:
             usage.saved.pop(address, None)
 
 
-def _on_save(document: object, client: object) -> None:
-    """Note that a document is about to be saved through this client.
+def _on_save(document: object, get_client: Callable[[], object]) -> None:
+    """Note that a document is about to be saved.
+
+    Args:
+        document: the object to be saved.
+        get_client: returns its client. It is called only in a handler, because a unit test that
+            mocks the collection may have no client.
 
     Raises:
         SafeRetryError: an earlier save of it was rolled back.
@@ -208,7 +219,11 @@ def _on_save(document: object, client: object) -> None:
     is_stale = address in _stale
     transaction = current_transaction.get()
     usage = None if transaction is None else _usages.get(transaction)
-    if usage and isinstance(transaction, Transaction) and transaction.session.client is client:
+    if (
+        usage
+        and isinstance(transaction, Transaction)
+        and transaction.session.client is get_client()
+    ):
         scopes = usage.scopes[address] if address in usage.saved else frozenset()
         is_stale = is_stale or bool(scopes & transaction.rolled_back)
         usage.scopes[address] = scopes | active_scopes.get()
@@ -225,7 +240,8 @@ def _on_save(document: object, client: object) -> None:
 def _follow_creation(base: Any) -> None:
     """Hook `__new__`, which unlike `__init__` also sees copies and Pydantic's own instances."""
 
-    def create(kind: Any, *args: object, **kwargs: object) -> object:
+    # The keywords are the model's fields, which can have any name.
+    def create(kind: Any, /, *args: object, **kwargs: object) -> object:
         inherited = super(base, kind).__new__
         is_plain = inherited is object.__new__  # which takes no further arguments
         document = inherited(kind) if is_plain else inherited(kind, *args, **kwargs)
@@ -235,22 +251,39 @@ def _follow_creation(base: Any) -> None:
     base.__new__ = staticmethod(create)
 
 
+def _wrap_method(owner: type, name: str, wrapper: Callable[..., Any]) -> None:
+    """Wrap a method in a function. Unlike wrapt's proxy, that can be pickled and held weakly."""
+    original = getattr(owner, name)
+
+    def call(self: object, /, *args: object, **kwargs: object) -> Any:
+        return wrapper(partial(original, self), self, args, kwargs)
+
+    async def call_async(self: object, /, *args: object, **kwargs: object) -> Any:
+        return await call(self, *args, **kwargs)
+
+    method = call_async if inspect.iscoroutinefunction(original) else call
+    setattr(owner, name, wraps(original)(method))
+
+
 def _patch_mongoengine(base: Any) -> None:
     def save(original: Callable[..., object], document: Any, args: Any, kwargs: Any) -> object:
-        _on_save(document, document._get_db().client)
+        _on_save(document, lambda: document._get_db().client)
         return original(*args, **kwargs)
 
     def insert(original: Callable[..., object], queryset: Any, args: Any, kwargs: Any) -> object:
         given = args[0] if args else kwargs.get("doc_or_docs")
         for document in given if isinstance(given, list | tuple) else [given]:
             if isinstance(document, base):
-                _on_save(document, queryset._collection.database.client)
+                _on_save(document, lambda: queryset._collection.database.client)
         return original(*args, **kwargs)
 
     def refreshing(document: Any, *, writes: bool) -> AbstractContextManager[None]:
-        is_changed = bool(document._get_changed_fields())
-        client = document._get_db().client
-        return _refreshing(document, client, writes=writes, is_changed=is_changed)
+        return _refreshing(
+            document,
+            lambda: document._get_db().client,
+            writes=writes,
+            is_changed=lambda: bool(document._get_changed_fields()),
+        )
 
     def modify(original: Callable[..., object], document: Any, args: Any, kwargs: Any) -> object:
         with refreshing(document, writes=True):
@@ -265,23 +298,26 @@ def _patch_mongoengine(base: Any) -> None:
         return result
 
     _follow_creation(base)
-    wrap_function_wrapper(base, "save", save)
-    wrap_function_wrapper(base, "reload", reload)
-    wrap_function_wrapper(base, "modify", modify)
-    wrap_function_wrapper("mongoengine.queryset.base", "BaseQuerySet.insert", insert)
+    _wrap_method(base, "save", save)
+    _wrap_method(base, "reload", reload)
+    _wrap_method(base, "modify", modify)
+    _wrap_method(sys.modules["mongoengine.queryset.base"].BaseQuerySet, "insert", insert)
 
 
 def _patch_beanie(base: Any) -> None:
     def save(original: Callable[..., object], document: Any, args: Any, kwargs: Any) -> object:
         # Without state management each save sends the whole document. Beanie 1 uses Motor.
         if document.use_state_management() and hasattr(document, "get_pymongo_collection"):
-            _on_save(document, document.get_pymongo_collection().database.client)
+            _on_save(document, lambda: document.get_pymongo_collection().database.client)
         return original(*args, **kwargs)
 
     def refreshing(document: Any, *, writes: bool) -> AbstractContextManager[None]:
-        is_changed = document.get_saved_state() is not None and document.is_changed
-        client = document.get_pymongo_collection().database.client
-        return _refreshing(document, client, writes=writes, is_changed=is_changed)
+        return _refreshing(
+            document,
+            lambda: document.get_pymongo_collection().database.client,
+            writes=writes,
+            is_changed=lambda: document.get_saved_state() is not None and document.is_changed,
+        )
 
     async def update(original: Callable[..., Any], document: Any, args: Any, kwargs: Any) -> object:
         with refreshing(document, writes=True):
@@ -302,20 +338,20 @@ def _patch_beanie(base: Any) -> None:
         wrap_function_wrapper("beanie.odm.cache", f"LRUCache.{method}", cache)
     _follow_creation(base)
     for method in ("insert", "replace", "save", "save_changes"):
-        wrap_function_wrapper(base, method, save)
+        _wrap_method(base, method, save)
     if hasattr(base, "get_pymongo_collection"):
-        wrap_function_wrapper(base, "update", update)  # also behind `set` and `inc`
-        wrap_function_wrapper(base, "sync", sync)
+        _wrap_method(base, "update", update)  # also behind `set` and `inc`
+        _wrap_method(base, "sync", sync)
 
 
 def _patch_odmantic(engine_class: Any) -> None:
     def save(original: Callable[..., object], engine: Any, args: Any, kwargs: Any) -> object:
-        _on_save(args[0], engine.client)
+        _on_save(args[0], lambda: engine.client)
         return original(*args, **kwargs)
 
     _follow_creation(sys.modules["odmantic.model"].Model)
     if hasattr(engine_class, "_save"):  # unlike `save`, it also sees referenced documents
-        wrap_function_wrapper(engine_class, "_save", save)
+        _wrap_method(engine_class, "_save", save)
 
 
 # By module, with the class to patch, because these libraries are not dependencies.
