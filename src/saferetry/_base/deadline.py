@@ -24,6 +24,7 @@ from pymongo.errors import ExecutionTimeout, PyMongoError, ServerSelectionTimeou
 
 from saferetry._base import clock
 from saferetry._base.error_codes import Code, classify
+from saferetry._base.forks import reset_after_fork
 from saferetry._base.steps import Sleep, Steps
 
 DEFAULT_POLL_INTERVAL_MS = 300_000  # in all Kafka libraries
@@ -42,14 +43,24 @@ _DRIVERS_TIMEOUTS = re.compile(r" \(configured timeouts: [^)]*\)")
 current_deadline: ContextVar[Deadline | None] = ContextVar("saferetry_deadline", default=None)
 current_poll: ContextVar[ShareSource | None] = ContextVar("saferetry_poll", default=None)
 
+_entered: dict[Deadline, int] = {}  # each with the id of the process that has entered it
+
 
 def _forget_limits() -> None:
     current_deadline.set(None)
     current_poll.set(None)
 
 
+def _end_inherited_deadlines() -> None:
+    """Handle a fork that is noticed late, when the child may have deadlines of its own."""
+    for deadline, process_id in _entered.copy().items():
+        if process_id != os.getpid():
+            deadline.has_ended = True
+
+
 if hasattr(os, "register_at_fork"):  # a forked worker would never see its parent's call end
     os.register_at_fork(after_in_child=_forget_limits)
+reset_after_fork(_end_inherited_deadlines)
 
 
 class DeadlineExceededError(ServerSelectionTimeoutError):
@@ -158,9 +169,11 @@ class Deadline(AbstractContextManager[None]):
 
     def __enter__(self) -> None:
         self._token = current_deadline.set(self)
+        _entered[self] = os.getpid()
 
     def __exit__(self, _type: object, exc: BaseException | None, _traceback: object) -> None:
         self.has_ended = True
+        _entered.pop(self, None)
         current_deadline.reset(self._token)
         if self._share is not None:
             self._share.source.count_as_ended(self._share)

@@ -7,6 +7,7 @@ to MongoDB would deadlock.
 
 from __future__ import annotations
 
+import os
 import re
 import time
 from collections.abc import Callable, Iterator
@@ -19,6 +20,7 @@ from pymongo.topology_description import TOPOLOGY_TYPE
 
 from saferetry._base import clock
 from saferetry._base.deadline import time_left
+from saferetry._base.forks import recovering_from_fork
 from saferetry._base.steps import Steps
 from saferetry._driver.backend import backend_of
 from saferetry._driver.binding import transaction_of
@@ -26,7 +28,7 @@ from saferetry._driver.bypass import check_command, check_session, refuse_in_han
 from saferetry._driver.effects import select_for_unacknowledged_bulk
 from saferetry._driver.explicit_session import new_explicit_session
 from saferetry._driver.operation import Operation
-from saferetry._driver.session import new_session, split_session_pool
+from saferetry._driver.session import new_session, reject_sessions_of, split_session_pool
 from saferetry._driver.timeouts import remaining_timeout
 from saferetry._driver.types import AnyClient, AnySession, Command, Document
 from saferetry._driver.waits import bound_waits, selection_wait
@@ -39,6 +41,7 @@ class ClientHooks:
     """Mixin for PyMongo's clients that passes every operation to `_dispatch`."""
 
     _is_adopted = False  # whether it began as a plain client, whose sessions may still be in use
+    _checked_process_id: int | None = None  # the process in which `_check_for_fork` last ran
 
     def _dispatch(self, operation: Operation) -> Any:
         """Run an operation; the async client returns an awaitable."""
@@ -61,7 +64,30 @@ class ClientHooks:
         bound_waits(self)
         split_session_pool(self)
 
+    def _check_for_fork(self: Any) -> None:
+        """Replace a topology that another process has opened, as the driver's fork hook would.
+
+        uWSGI does not run that hook. Its workers would have no monitors and would share sessions,
+        so the server would take one worker's write for a resend of another's, and not apply it.
+        """
+        with recovering_from_fork():
+            if self._checked_process_id == os.getpid():
+                return  # another thread came first
+            if self._opened and not self._closed and self._topology._pid != os.getpid():
+                inherited_pool = self._topology._session_pool
+                self._init_background()
+                reject_sessions_of(inherited_pool, self)
+            self._checked_process_id = os.getpid()
+
+    def _get_topology(self: Any) -> Any:
+        if self._checked_process_id != os.getpid():
+            self._check_for_fork()
+        return super()._get_topology()  # type: ignore[misc]  # mixin
+
     def _start_session(self: Any, implicit: bool, **options: Any) -> Any:  # noqa: FBT001
+        # Reading `session_id` takes a session from the pool before any server is selected.
+        if self._checked_process_id != os.getpid():
+            self._check_for_fork()
         if implicit:
             refuse_in_handler(self, "an operation")
             return new_session(self, options, implicit=True)

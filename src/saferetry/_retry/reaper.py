@@ -16,7 +16,6 @@ Being a time in 1970, it delays no read.
 from __future__ import annotations
 
 import math
-import os
 import zlib
 from contextlib import suppress
 from dataclasses import dataclass
@@ -28,6 +27,7 @@ from pymongo.errors import OperationFailure, PyMongoError
 
 from saferetry._base import clock
 from saferetry._base.error_codes import classify
+from saferetry._base.forks import reset_after_fork
 from saferetry._base.steps import Steps
 from saferetry._driver.admin import admin_command
 from saferetry._driver.connection import Connection
@@ -144,8 +144,7 @@ class SessionOwner(Protocol):
 # With their session ids. Unlike a weak dictionary, it can be copied while other threads change it.
 _owners: dict[ref[SessionOwner], bytes] = {}
 
-if hasattr(os, "register_at_fork"):  # a child cannot tell whether its parent is alive
-    os.register_at_fork(after_in_child=_owners.clear)
+reset_after_fork(_owners.clear)  # a child cannot tell whether its parent is alive
 
 
 def spare(owner: SessionOwner, session_id: bytes) -> None:

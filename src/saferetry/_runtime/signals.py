@@ -38,8 +38,8 @@ def stop_on_signals(
     try:
         if is_outermost:
             _replaced.update(previous)
-        signal.signal(signal.SIGTERM, lambda *_: stop())
-        signal.signal(signal.SIGINT, lambda *_: (interrupt or stop)())
+        signal.signal(signal.SIGTERM, _handler_for(stop))
+        signal.signal(signal.SIGINT, _handler_for(interrupt or stop))
         yield
     finally:
         if is_outermost:
@@ -56,6 +56,25 @@ def print_stacks_on_signal() -> None:
     """
     if hasattr(signal, "SIGUSR1") and signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
         faulthandler.register(signal.SIGUSR1, _STANDARD_ERROR, all_threads=True)
+
+
+def _handler_for(action: Callable[[], None]) -> _Handler:
+    """Return a signal handler that acts only in this process.
+
+    If Python's fork hooks did not run, it restores the child's handlers itself. `reset_after_fork`
+    cannot do that, because only the main thread may set a handler.
+    """
+    process_id = os.getpid()
+    originals = _replaced.copy()
+
+    def handle(number: int, _frame: FrameType | None) -> None:
+        if os.getpid() == process_id:
+            action()
+        else:
+            signal.signal(number, originals[signal.Signals(number)])
+            signal.raise_signal(number)
+
+    return handle
 
 
 def _restore_handlers() -> None:

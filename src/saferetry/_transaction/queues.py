@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import bisect
 import math
-import os
 import threading
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
@@ -30,6 +29,7 @@ from itertools import count
 from operator import attrgetter
 
 from saferetry._base import backoff, clock
+from saferetry._base.forks import reset_after_fork
 from saferetry._base.steps import Wakeup
 
 Documents = frozenset[Hashable]
@@ -474,5 +474,4 @@ class DocumentQueues:
 
 QUEUES = DocumentQueues()
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=QUEUES.reset)
+reset_after_fork(QUEUES.reset)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -10,6 +9,8 @@ from contextlib import contextmanager
 from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
+
+from saferetry._base.forks import reset_after_fork
 
 _CHECK_INTERVAL = 0.1  # seconds
 
@@ -43,8 +44,7 @@ class Watchdog:
 
     def __init__(self) -> None:
         self._reset()
-        if hasattr(os, "register_at_fork"):  # a child has neither the thread nor the operations
-            os.register_at_fork(after_in_child=self._reset)
+        reset_after_fork(self._reset)  # a child has neither the thread nor the operations
 
     def _reset(self) -> None:
         self._lock = threading.RLock()

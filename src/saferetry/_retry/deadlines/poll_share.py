@@ -14,6 +14,7 @@ reserve of 135, and a call for the whole poll gets all 270.
 from __future__ import annotations
 
 import math
+import os
 import threading
 from collections.abc import Callable
 
@@ -179,6 +180,7 @@ class CurrentPoll(_PollShares):
         self._clock = now
         self._lock = threading.RLock()
         self._polled_at: float | None = None
+        self._process_id: int | None = None  # of the process that has polled
         self._pending = 0
         self._kept_for_pending = 0.0  # seconds for each
 
@@ -189,6 +191,7 @@ class CurrentPoll(_PollShares):
             half_share = self.kept * self.records / max(messages, 1)
             self._kept_for_pending = min(half_share, self._slowest_attempt)
             self._polled_at = self._clock()
+            self._process_id = os.getpid()
 
     def stop(self) -> None:
         """Limit nothing until the next `start`."""
@@ -206,6 +209,8 @@ class CurrentPoll(_PollShares):
 
     def take(self, units: int, earlier: Share | None = None) -> float | None:
         """Return the seconds from now for this many units, or None if the loop has ended."""
+        if earlier is None and self._process_id != os.getpid():
+            return None  # the loop is the parent's, and Python's fork hooks did not run
         with self._lock:
             if self._polled_at is None:
                 return None

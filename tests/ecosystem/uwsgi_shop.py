@@ -1,0 +1,36 @@
+"""A WSGI application that uses its client at startup, before uWSGI forks the workers."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+
+from saferetry import App, MongoClient
+
+client = MongoClient(os.environ["SHOP_URI"], socketTimeoutMS=60_000)
+orders = client.get_default_database().orders
+app = App("shop", client)
+# Each request waits for the others, so that every thread of every worker gets one.
+all_threads = multiprocessing.get_context("fork").Barrier(int(os.environ["SHOP_THREADS"]))
+
+
+def insert_order(order_id):
+    orders.insert_one({"_id": order_id, "worker": os.getpid()})
+
+
+@app.once(key="order_id")
+def place_order(order_id):
+    insert_order(order_id)
+
+
+def application(environ, start_response):
+    view = {"/plain": insert_order, "/handler": place_order}[environ["PATH_INFO"]]
+    all_threads.wait(timeout=60)
+    view(environ["QUERY_STRING"])
+    start_response("201 Created", [("Content-Length", "0")])
+    return []
+
+
+orders.create_index("worker")
+place_order("warm-up")
+orders.delete_one({"_id": "warm-up"})
