@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from functools import partial
 from typing import Any
 
@@ -45,6 +46,8 @@ from saferetry._transaction.state import AttemptAborted, State
 from saferetry.errors import KeyReusedError, SafeRetryError
 
 _MAX_DIVERGED_REPLAYS = 50
+
+_log = logging.getLogger("saferetry")
 
 
 class Attempt:
@@ -121,8 +124,15 @@ class Attempt:
             outcome = self._outcome_of_abort(None)
         except GeneratorExit:
             raise  # no further step can run, so the transaction is left to the reaper
-        except BaseException:
+        except BaseException as exc:
+            loses_writes = isinstance(exc, SystemExit) and self._has_uncommitted_writes()
             yield partial(run_shielded, transaction.abort())
+            if loses_writes:  # Python prints no traceback, and the exit status may be 0
+                _log.warning(
+                    "%s: ended by sys.exit; its writes were rolled back. To keep them, return "
+                    "from the handler and exit after the call",
+                    self._work.identity.handler,
+                )
             raise
         if isinstance(outcome, Failed):
             self.failed_after_writing = has_done_work(transaction, self._work.identity.digest, None)
@@ -134,6 +144,13 @@ class Attempt:
                 note_store(transaction, self._store)
             yield from confirm_indexes(transaction)
         return outcome
+
+    def _has_uncommitted_writes(self) -> bool:
+        """Return whether there are writes for which no commit can have been sent."""
+        transaction = self._transaction
+        if transaction.lifecycle.state in (State.COMMITTING, State.COMMITTED):
+            return False
+        return has_done_work(transaction, self._work.identity.digest, None)
 
     def _run_work(self) -> Steps[Outcome]:
         transaction = self._transaction
