@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from typing import Any
 
 import pytest
@@ -49,6 +49,23 @@ async def test_deliver_twice_detects_a_write_by_another_client_in_a_thread(
         AssertionError, match="handle writes to \\S+\\.audit outside its transaction"
     ):
         await done(deliver_twice(handle, "k"))
+
+
+async def test_deliver_twice_names_a_parallel_test_as_a_cause(
+    on_server: Shop, admin: RawClient
+) -> None:
+    neighbours_database = admin[f"{on_server.db.name}_gw1"]
+
+    @on_server.once()
+    async def handle(key: str) -> None:
+        await done(on_server.db.orders.insert_one({}))
+        Context().run(neighbours_database.users.insert_one, {})  # as another process would
+
+    try:
+        with pytest.raises(AssertionError, match=r"_gw1\.users .* parallel test process a server"):
+            await done(deliver_twice(handle, "k"))
+    finally:
+        admin.drop_database(neighbours_database)
 
 
 def test_deliver_twice_detects_a_mock_write_from_a_thread_without_the_context() -> None:

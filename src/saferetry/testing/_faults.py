@@ -194,7 +194,9 @@ def _check_unchanged(name: str, changes: set[tuple[str, str]], exempt: set[str])
         f"{name} writes to {', '.join(sorted(changed))} outside its transaction, so each "
         "attempt repeats that write. Use the app's client, and pass the handler's context to "
         "threads: asyncio.to_thread(f), pool.submit(copy_context().run, f). If that is intended, "
-        "write in `with saferetry.outside_transaction():`"
+        "write in `with saferetry.outside_transaction():`. If the handler makes no such write, "
+        "another thread or process has made it: deliver_twice compares all databases of the "
+        "server, so give each parallel test process a server of its own"
     )
 
 
