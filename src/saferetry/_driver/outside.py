@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
@@ -16,7 +16,7 @@ from saferetry._driver.binding import AmbientTransaction
 from saferetry._driver.operation import WRITE_COMMANDS, Operation
 from saferetry._driver.types import AnyClient
 
-WriteWatcher = Callable[[Operation], AbstractContextManager[None]]
+Watcher = Callable[[Operation], AbstractContextManager[None]]
 
 # The transactions that `outside_transaction` blocks have left, outermost first. Tasks inherit them,
 # and so do handlers that are called in such a block.
@@ -25,23 +25,29 @@ left_transactions: ContextVar[tuple[AmbientTransaction, ...]] = ContextVar(
 )
 
 
-def watch_outside_writes(watch: WriteWatcher) -> None:
-    """Patch PyMongo, so that any client's write in such a block runs in the context from `watch`.
+def watch_outside_writes(watch: Watcher) -> None:
+    """Let any client's write in such a block run in the context from `watch`."""
+    watch_operations(
+        lambda operation: watch(operation) if may_write(operation) else nullcontext(),
+        is_wanted=left_transactions.get,
+    )
 
-    The operation that `watch` gets only describes the write, and must not be sent.
+
+def watch_operations(watch: Watcher, *, is_wanted: Callable[[], object]) -> None:
+    """Patch PyMongo, so that any client's operation runs in the context from `watch`, if wanted.
+
+    The operation that `watch` gets is only a description, and must not be sent.
     """
     from wrapt import wrap_function_wrapper  # noqa: PLC0415 - the client alone does not need it
 
     def send(
         original: Callable[..., Any], client: AnyClient, args: tuple[object, ...], kwargs: Any
     ) -> Any:
-        if not left_transactions.get():
+        if not is_wanted():
             return original(*args, **kwargs)
         arguments = signature_of(original).bind(*args, **kwargs).arguments
         arguments["is_read"] = "read_pref" in arguments
         operation = Operation(client, original, {"bulk": None, **arguments})
-        if operation.is_read and not (operation.is_run_command or operation.is_aggregate_write):
-            return original(*args, **kwargs)
         if is_async(client):
             return _send_async(watch(operation), lambda: original(*args, **kwargs))
         with watch(operation):
@@ -57,6 +63,11 @@ async def _send_async(
 ) -> Any:
     with context:
         return await send()
+
+
+def may_write(operation: Operation) -> bool:
+    """Return whether it is a write, an aggregation with an output, or any `Database.command`."""
+    return not operation.is_read or operation.is_run_command or operation.is_aggregate_write
 
 
 def targets_of(operation: Operation) -> set[str]:
