@@ -52,7 +52,12 @@ _NO_STEP = Sleep(0)
 
 
 class Wakeup:
-    """A signal that one thread or task waits for, and that any thread can set."""
+    """A signal that one thread or task waits for, and that any thread can set.
+
+    Four classes are built on it, and are separate because they share no rule. `Pacer` limits a
+    rate, `Setup` elects one caller, `TicketLock` keeps a strict order, and `DocumentQueues` grants
+    several documents at once.
+    """
 
     def __init__(self) -> None:
         self._event = threading.Event()

@@ -41,7 +41,11 @@ _REGISTRY_VERDICTS = {
 
 
 def is_listed(error: BaseException, retry_on: tuple[type[BaseException], ...]) -> bool:
-    """Return whether `retry_on` names an error, or one that a task group has collected in it."""
+    """Return whether `retry_on` names an error, or one that a task group has collected in it.
+
+    An error's cause does not count. A task group only collects errors, whereas a handler that wraps
+    an error in another has chosen a different meaning for it.
+    """
     members = error.exceptions if isinstance(error, ExceptionGroup) else ()
     return isinstance(error, retry_on) or any(is_listed(each, retry_on) for each in members)
 

@@ -2,6 +2,9 @@
 
 A client reads its TLS files once. After their renewal, the login of a new client says nothing about
 those that are running, so the probe also tries the files as they were at the start.
+
+The original of a PKCS #12 keystore cannot be tried, because librdkafka reads it only from a file.
+After its renewal, the rejections of a single broker therefore end the worker, once.
 """
 
 from __future__ import annotations

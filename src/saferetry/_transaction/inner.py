@@ -24,6 +24,12 @@ _CANNOT_ROLL_BACK = (
 class SavepointTransaction(InnerTransaction):
     """The statements that are sent with one session between its start and its commit or abort.
 
+    A statement belongs to it by its session, and not by the block that it stands in. As in PyMongo,
+    a write without the session, such as an audit entry, survives the abort.
+
+    The handler's other threads and tasks wait while it is open. The server sees only one
+    transaction, so no write conflict would keep them from overwriting each other's updates.
+
     Args:
         outer: the handler's transaction.
         savepoint: a member of its `inner_savepoints`.

@@ -1,4 +1,8 @@
-"""Serialises the statements that threads and tasks send in one transaction."""
+"""Serialises the statements that threads and tasks send in one transaction.
+
+A replay must repeat the statements in their original order, which is known only if they are sent
+one at a time. Little is lost, because the server runs a transaction's statements one by one anyway.
+"""
 
 from __future__ import annotations
 

@@ -50,6 +50,9 @@ class StartResolver:
 
     The offset stored in MongoDB wins, unless someone has moved the group's offset in Kafka forward
     in order to skip messages.
+
+    Use it only in the polling thread. confluent-kafka's `committed` hangs if one thread calls it
+    while another polls.
     """
 
     def __init__(

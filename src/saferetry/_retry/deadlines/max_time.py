@@ -51,6 +51,14 @@ def _limit_for(wait: float) -> _InjectedLimit:
 class TimeLimit:
     """How long the client awaits a command, and the `maxTimeMS` that ends it just before that.
 
+    The limit may exceed the socket wait only if the resend waits for the earlier copy to end.
+    Otherwise each retry would leave another copy on the server. Behind a load balancer a resend
+    cannot wait, so there only the first send of upserts gets such a limit.
+
+    A bulk write that may run until its call gives up still keeps the short socket wait, because a
+    lost reply would otherwise be noticed only when no time is left for a resend. The price is that
+    the client misses the reply to a slow write, and treats it as lost.
+
     Attributes:
         socket_timeout: the client's, in seconds; 0 if there is none.
         longer_wait: the seconds that replace it after a timeout; 0 if none do.
@@ -76,6 +84,12 @@ class TimeLimit:
 
     def inject(self, command: Command, *, at_least: float = 0.0) -> None:
         """Limit that command, unless the application has, or its reply is awaited for ever.
+
+        A deadline shortens the limit. A retry budget that is running out does not, because the last
+        attempt could then only fail.
+
+        The limit does not stop everything: mongos runs most writes without the shard key in a
+        transaction of its own, which it retries after write conflicts in spite of `maxTimeMS`.
 
         Args:
             command: the command that was passed to `begin`.
@@ -112,7 +126,11 @@ class TimeLimit:
 
 
 def may_be_limited(command: Document, operation: Operation, *, is_resend: bool) -> bool:
-    """Return whether the server may stop a retryable command outside a transaction."""
+    """Return whether the server may stop a retryable command outside a transaction.
+
+    The resend of a read gets no limit. If it times out too, the retries end, so its copies cannot
+    pile up.
+    """
     return not operation.is_read or (not is_resend and has_single_reply(command, operation.name))
 
 

@@ -6,6 +6,10 @@ between: an interval has passed, or the caller has since worked on as many messa
 
 All threads and tasks share the loans, because a loop may hand each message to another one. Each
 counts only its own messages, because the others may serve another consumer, or web requests.
+
+These accounts have a known weakness. A handler that uses up its message's time before it reaches
+its bulk write borrows again in each call, and can keep the reserve empty until the process
+restarts. A `PollBudget` is told of each poll, and so needs no accounts.
 """
 
 from __future__ import annotations

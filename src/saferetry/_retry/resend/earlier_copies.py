@@ -11,6 +11,11 @@ second operation because the server remembers that one.
 Before each resend, the client therefore asks the mongos that got the last send whether it is still
 running it. If it is, the retry loop backs off and asks again, until the copy has finished or its
 `maxTimeMS` has stopped it.
+
+The client does not wait for a mongos that seems dead, because that would fail writes which PyMongo
+completes through another one. Nor does it try to invalidate the first send with a higher
+`txnNumber`. That would take a further write to each shard of a struggling cluster, and a failover
+would forget the number.
 """
 
 from __future__ import annotations

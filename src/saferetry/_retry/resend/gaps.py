@@ -14,6 +14,9 @@ For example, the gap sets `a` and `b` to 1, and its successor has set `a` to 2. 
 `b` to 1, which repairs a rollback and is harmless without one. Had the successor incremented `a`,
 no statement would be right in both cases.
 
+Splitting a write so that no command names a document twice would avoid gaps altogether, but can
+cost a healthy cluster most of its speed.
+
 Everything here is a pure function of the statements and the history. `tests/retry/model` checks it.
 """
 
@@ -82,6 +85,11 @@ def plan_for_pieces(
 
     Each resend is in effect a new program: the statements that its probe has not found, in their
     planned form. The next probe shows the gaps in that program.
+
+    The plan assumes that each filter matches at most one document, and that the server would reject
+    no statement if they ran one by one. After a rollback, a resent statement may add its fields, or
+    its elements of a set, after those of later statements. This function can raise, so it must not
+    replace `plan_for_one_piece`, which always has a plan.
 
     Args:
         writes: the command's statements, as the application gave them.
@@ -247,6 +255,11 @@ class _Successors:
 
     def remainder_of(self, gap: Effect) -> WriteOperation | None:
         """Return what has the effect after these statements that a gap would have had before them.
+
+        Fields that the later statements have overwritten are left out, and the result is None if
+        nothing remains. If the gap sets a document whose parts they have set or removed, it is
+        resent with those changes. Any other change is resent only if its order does not matter: the
+        later statements neither read nor write its field, or use the same commuting operator.
 
         Raises:
             UnsettledGapError: nothing is known to.

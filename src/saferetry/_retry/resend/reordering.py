@@ -137,7 +137,11 @@ def _reply_shows_reordering(
 
 
 def _documents_show_reordering(resend: Resend, histories: list[_History]) -> Steps[bool]:
-    """Return whether a document is as an operation has left it, and not as a later one has."""
+    """Return whether a document is as an operation has left it, and not as a later one has.
+
+    This check is sure to notice a reordering only among upserts by one key that set, unset or
+    replace top-level fields.
+    """
     stale: dict[Namespace, list[Document]] = defaultdict(list)
     stored_again: dict[Namespace, list[Document]] = defaultdict(list)
     for key, writes in histories:

@@ -6,6 +6,12 @@ other. A few groups at a time are tried in a transaction that is never committed
 decides what is rejected, and does so as it would in the whole transaction.
 
 Writes that may affect each other stay in one group, so a doubt costs only time.
+
+Splitting such a group could lose data. For example, an insert that is tried without the delete
+before it would be reported as a duplicate, and be left out.
+
+Looking for duplicates before an insert is no alternative to this search. It would need a rule for
+each type of index, and would help no other kind of write.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Private copies of what a handler sends, which always encode to the same bytes.
 
 The copy is made first and is itself sent, so an encoder of a custom type runs only once.
+
+A replay needs these copies because a handler may modify a document after it has stored it.
 """
 
 from __future__ import annotations
