@@ -42,3 +42,20 @@ def test_the_glossary_names_source_files_that_exist():
     names = files_in((PAGES / "glossary.md").read_text(encoding="utf-8"))
     assert names
     assert [name for name in names if not (SOURCE / name).is_file()] == []
+
+
+def test_the_design_names_modules_and_tests_that_exist():
+    page = (PAGES / "design.md").read_text(encoding="utf-8")
+    names = re.findall(r"[\w/]+(?:\.py|/)(?=`)", page)
+    assert names
+    missing = [name for name in names if not ((SOURCE / name).exists() or (ROOT / name).exists())]
+    assert missing == []
+
+
+def test_each_mechanism_of_the_design_names_a_module_and_a_test():
+    page = (PAGES / "design.md").read_text(encoding="utf-8")
+    mechanisms = re.findall(r"^### (.+?)\n(.*?)(?=^##|\Z)", page, re.MULTILINE | re.DOTALL)
+    assert mechanisms
+    for title, text in mechanisms:
+        assert any((SOURCE / name).is_file() for name in files_in(text)), title
+        assert any(name.startswith("tests/") for name in files_in(text)), title
