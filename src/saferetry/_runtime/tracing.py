@@ -5,16 +5,30 @@ Names and attributes follow OpenTelemetry's semantic conventions for messaging.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from saferetry._base.validation import extra
 
 if TYPE_CHECKING:
+    from opentelemetry.context import Context
     from opentelemetry.trace import Span, TracerProvider
 
 Attributes = Mapping[str, str | int]
+
+_BAGGAGE_HEADER = "baggage"
+
+_received_baggage = ContextVar[Mapping[str, object]]("saferetry_received_baggage")
+
+
+class ConsumerSpan(NamedTuple):
+    """The span of a message or a call, and the context in its headers, which has the baggage."""
+
+    span: Span
+    received: Context
 
 
 class Tracer:
@@ -22,8 +36,10 @@ class Tracer:
 
     def __init__(self, provider: TracerProvider | None) -> None:
         with extra("otel"):
-            from opentelemetry import propagate, trace  # noqa: PLC0415 - optional dependency
+            from opentelemetry import baggage, context, propagate, trace  # noqa: PLC0415 - optional
 
+        self._baggage = baggage
+        self._context = context
         self._propagate = propagate
         self._trace = trace
         self._tracer = trace.get_tracer("saferetry", tracer_provider=provider)
@@ -33,37 +49,58 @@ class Tracer:
         name: str,
         attributes: Attributes,
         headers: Iterable[tuple[str, bytes | None]] = (),
-        links: Sequence[Span] = (),
-    ) -> Span:
+        links: Sequence[ConsumerSpan] = (),
+    ) -> ConsumerSpan:
         """Start a span that continues the trace in a message's headers, or else a new trace."""
         carrier = {key: value.decode(errors="replace") for key, value in headers if value}
-        return self._tracer.start_span(
+        # Not the current context: under ddtrace, that still has the previous message's baggage.
+        received = self._propagate.extract(carrier, self._context.Context())
+        span = self._tracer.start_span(
             name,
-            context=self._propagate.extract(carrier),
+            context=received,
             kind=self._trace.SpanKind.CONSUMER,
             attributes=attributes,
-            links=[self._trace.Link(span.get_span_context()) for span in links],
+            links=[self._trace.Link(each.span.get_span_context()) for each in links],
         )
+        return ConsumerSpan(span, received)
 
     def with_current_context(
-        self, headers: Iterable[tuple[str, bytes | None]] = ()
+        self, headers: Sequence[tuple[str, bytes | None]] = ()
     ) -> list[tuple[str, bytes | None]]:
-        """Return the headers with the current trace context, which replaces a forwarded one."""
+        """Return the headers with the current trace context, which replaces a forwarded one.
+
+        Baggage that is merely passing through does not replace a header that the handler gives.
+        """
         carrier: dict[str, str] = {}
         self._propagate.inject(carrier)
+        if _BAGGAGE_HEADER in dict(headers) and self._is_baggage_as_received():
+            carrier.pop(_BAGGAGE_HEADER, None)
         kept = [(name, value) for name, value in headers if name not in carrier]
         return kept + [(name, value.encode()) for name, value in carrier.items()]
 
-    def activate(self, span: Span) -> AbstractContextManager[Span]:
-        """Make a span the parent of those that are started within the block."""
-        return self._trace.use_span(span, record_exception=False, set_status_on_exception=False)
+    @contextmanager
+    def activate(self, started: ConsumerSpan) -> Iterator[None]:
+        """Make a span, and the baggage that it has received, current within the block."""
+        span, received = started
+        context_token = self._context.attach(self._trace.set_span_in_context(span, received))
+        baggage_token = _received_baggage.set(self._baggage.get_all(received))
+        try:
+            yield
+        finally:
+            _received_baggage.reset(baggage_token)
+            self._context.detach(context_token)
 
-    def end(self, span: Span, error: BaseException | None) -> None:
+    def end(self, started: ConsumerSpan, error: BaseException | None) -> None:
         """End a span, as failed if there is an error."""
+        span = started.span
         if error is not None:
             span.set_attribute("error.type", type(error).__name__)
             span.set_status(self._trace.StatusCode.ERROR)
         span.end()
+
+    def _is_baggage_as_received(self) -> bool:
+        received = _received_baggage.get(None)
+        return bool(received) and received == self._baggage.get_all()
 
 
 tracer: Tracer | None = None
@@ -73,3 +110,12 @@ def enable(provider: TracerProvider | None) -> None:
     """Record spans from now on, with the global provider unless another is given."""
     global tracer  # noqa: PLW0603 - like OpenTelemetry's own, this setting is for the process
     tracer = Tracer(provider)
+
+
+def untraced() -> AbstractContextManager[object]:
+    """Return a context in which OpenTelemetry's instrumentation, if it is loaded, records nothing.
+
+    It is for polling, whose commands have no parent span, so that each would start a trace.
+    """
+    utilities = sys.modules.get("opentelemetry.instrumentation.utils")
+    return getattr(utilities, "suppress_instrumentation", nullcontext)()

@@ -6,7 +6,6 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Sequ
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
 from confluent_kafka import Message
 
@@ -17,6 +16,7 @@ from saferetry._consumer.decoding import Decoder, outcome_of
 from saferetry._driver.backend import backend_of
 from saferetry._driver.binding import current_transaction
 from saferetry._driver.types import AnyClient
+from saferetry._idempotency.handler import Handler
 from saferetry._idempotency.model import Committed, Failed, Failure, Outcome
 from saferetry._identity.call import CallIdentity
 from saferetry._identity.messages import MessageSnapshot
@@ -27,10 +27,6 @@ from saferetry._runtime.blocking import StepRunner
 from saferetry._transaction.base import Transaction
 from saferetry._transaction.context import started_here
 from saferetry.errors import ConfigurationError
-
-if TYPE_CHECKING:
-    from opentelemetry.trace import Span
-
 
 # Seconds after which a batch takes no further message, because its transaction holds locks.
 _MAX_DURATION = 0.1
@@ -44,7 +40,7 @@ class AttemptSpans:
     def __init__(self, app: str) -> None:
         self._app = app
         self._tracer = tracing.tracer
-        self._open: list[Span] = []
+        self._open: list[tracing.ConsumerSpan] = []
 
     def start(self, messages: Sequence[Message]) -> AbstractContextManager[object]:
         """Start the spans of one call of a handler, and return the context to call it in.
@@ -107,6 +103,7 @@ class MessageBatch:
         client: The app's MongoDB client.
         function: The topic's handler, or its `on_failure` callback.
         deliveries: The calls to make, in offset order.
+        handler: The handler's options, for a test's observer; None for a call of `on_failure`.
 
     Attributes:
         current_index: The index of the delivery in flight, or of the one that raised.
@@ -121,15 +118,18 @@ class MessageBatch:
         client: AnyClient,
         function: Callable[..., object],
         deliveries: Sequence[Delivery],
+        handler: Handler | None = None,
     ) -> None:
         self.identity = identity
         self.deliveries = deliveries
+        self.handler = handler
         self.current_index = 0
         self.next_offset = 0
         self.attempts = 0
         self.spans = AttemptSpans(identity.app)
         self._client = client
         self._function = function
+        self._may_end_early = True
         self._snapshot: MessageSnapshot | None = None
 
     @property
@@ -166,6 +166,12 @@ class MessageBatch:
         """
         return backend_of(self._client).run(self._deliver())
 
+    def prepare_forced_rerun(self) -> None:
+        """Let the next attempt replace the latest one, and end after the same message."""
+        self.attempts -= 1
+        self.deliveries = self.deliveries[: self.current_index + 1]
+        self._may_end_early = False
+
     def restore_messages(self) -> None:
         """Undo what the latest attempt has changed in the consumed messages."""
         if self._snapshot is not None:
@@ -201,7 +207,7 @@ class MessageBatch:
                     "so its body has not run"
                 )
             self.next_offset = offset_of(delivery.messages[-1]) + 1
-            if _working_time() - started_at > _MAX_DURATION:
+            if _working_time() - started_at > _MAX_DURATION and self._may_end_early:
                 break
 
         transaction = current_transaction.get()

@@ -1,0 +1,73 @@
+"""A message's baggage reaches its handler, and what that handler publishes and calls."""
+
+import pytest
+from opentelemetry import baggage, context
+
+from saferetry import AsyncMongoClient, MongoClient
+from tests.consumer.test_waiting import both_apis
+from tests.runtime.test_telemetry import finished_spans
+from tests.support import eventually
+from tests.support.driving import Api
+
+__all__ = ["finished_spans"]
+
+pytestmark = pytest.mark.usefixtures("finished_spans")
+
+
+def produce_with_baggage(shop, value, header):
+    shop.kafka.produce(shop.name, value, headers={"baggage": header})
+    shop.produced[0] += 1
+
+
+def baggage_headers(messages):
+    return [[value for name, value in each.headers() if name == "baggage"] for each in messages]
+
+
+@pytest.fixture
+def receipts(shop):
+    topic = f"{shop.name}.receipts"
+    shop.kafka.create_topic(topic)
+    return topic
+
+
+@both_apis
+def test_each_message_passes_on_only_its_own_baggage(shop, receipts, api_name):
+    api = Api(api_name)
+    app = shop.app(client=AsyncMongoClient if api.is_async else MongoClient)
+    in_handler, in_call = {}, {}
+
+    @app.after_commit
+    def notify(order):
+        in_call[order] = dict(baggage.get_all())
+
+    async def on_order(message):
+        order = message.value().decode()
+        in_handler[order] = dict(baggage.get_all())
+        app.publish(receipts, order)
+        notify(order)
+
+    app.topic(shop.name)(api.function(on_order))
+    produce_with_baggage(shop, b"book", b"tenant=north")
+    shop.produce(["pen"])
+    produce_with_baggage(shop, b"lamp", b"\xff")
+    with shop.running(app):
+        eventually(lambda: len(in_call) == 3)
+        published = shop.read(receipts, 3)
+    assert in_handler == in_call == {"book": {"tenant": "north"}, "pen": {}, "lamp": {}}
+    assert baggage_headers(published) == [[b"tenant=north"], [], []]
+
+
+def test_a_handler_can_publish_other_baggage_than_it_has_received(shop, receipts):
+    app = shop.app()
+
+    @app.topic(shop.name)
+    def on_order(message):
+        app.publish(receipts, "by a header", headers={"baggage": "tenant=south"})
+        token = context.attach(baggage.set_baggage("tenant", "west"))
+        app.publish(receipts, "by the context", headers=message.headers())
+        context.detach(token)
+
+    produce_with_baggage(shop, b"book", b"tenant=north")
+    with shop.running(app):
+        published = shop.read(receipts, 2)
+    assert baggage_headers(published) == [[b"tenant=south"], [b"tenant=west"]]
