@@ -2,43 +2,47 @@
 
 from unittest.mock import Mock
 
+import pymongo
 from confluent_kafka import KafkaError
 
 from saferetry._consumer.polling.membership import Membership
 from saferetry._consumer.polling.topic_watch import TopicReplacedError, TopicWatch
+from saferetry._demo.ports import reserve_port
 from saferetry._kafka import clients
 from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.errors import TokenUnavailableError
 from saferetry._runtime.status import StatusReporter
-from tests.consumer.test_waiting import LOCK_TIMEOUT, impatient, troubled_app
+from tests.consumer.test_waiting import both_apis, impatient, pauses, troubled_app
 from tests.support import eventually, fail_command
 
-__all__ = ["impatient"]
+__all__ = ["impatient", "pauses"]
 
 LONG_WAIT = "saferetry._consumer.processing.partition._LONG_WAIT"
+MAX_TIME_EXPIRED = 50
 
 
-def test_only_a_long_wait_for_mongodb_shows_in_the_status(shop, admin, monkeypatch, caplog):
-    monkeypatch.setenv("SAFERETRY_ERROR_DETAILS", "true")  # which must not apply to the probes
-    app = shop.app(handler_retry_ms=100)
-    calls = []
-
-    @app.topic(shop.name)
-    def read(message):
-        calls.append(message)
-        app.client[shop.db.name].other.distinct("n")
-
+def check_ready_while_paused(shop, app, pauses, monkeypatch, caplog):
+    monkeypatch.setattr(LONG_WAIT, 0)
+    monkeypatch.setattr("saferetry._consumer.processing.partition._PAUSE_WARNING_INTERVAL", 0)
     shop.produce([1])
-    outage = fail_command(admin, app_name=shop.name, commands=["distinct"], errorCode=LOCK_TIMEOUT)
-    with outage as end_outage, shop.running(app):
-        eventually(lambda: "is paused" in caplog.text and len(calls) > 3 and app.status().ready)
-        monkeypatch.setattr(LONG_WAIT, 0, raising=False)
-        problem = f"{shop.name}/0 waits at offset 0: OperationFailure 24 LockTimeout"
-        eventually(lambda: app.status().problems == (problem,))
-        assert app.status().live
-        end_outage()
-        eventually(app.status)
-    assert "is not ready: " + problem in caplog.text
+    with shop.running(app):
+        eventually(lambda: len(pauses) > 3 and app.status().ready)
+    assert "waits at offset" not in caplog.text
+
+
+@both_apis
+def test_a_slow_query_leaves_the_worker_ready(shop, admin, pauses, monkeypatch, caplog, api_name):
+    app, _ = troubled_app(shop, lambda db: db.orders.distinct("item", maxTimeMS=50), api_name)
+    with fail_command(admin, app_name=shop.name, commands=["distinct"], errorCode=MAX_TIME_EXPIRED):
+        check_ready_while_paused(shop, app, pauses, monkeypatch, caplog)
+    assert "is paused at offset 0: ExecutionTimeout" in caplog.text
+
+
+def test_an_outage_of_a_second_cluster_leaves_the_worker_ready(shop, pauses, monkeypatch, caplog):
+    with pymongo.MongoClient("127.0.0.1", reserve_port(), serverSelectionTimeoutMS=0) as archive:
+        app, _ = troubled_app(shop, lambda _db: archive.shop.orders.find_one())
+        check_ready_while_paused(shop, app, pauses, monkeypatch, caplog)
+    assert "is paused at offset 0: ServerSelectionTimeoutError" in caplog.text
 
 
 def test_a_handlers_own_retries_leave_the_worker_ready(shop, monkeypatch, caplog):

@@ -475,20 +475,17 @@ class GroupConsumer:
             errors = {error_name(each.error) for each in servers_of(self._client) if each.error}
             problem = "; ".join(["MongoDB has no primary", *sorted(errors)])
             self._reporter.report("primary", problem, grace=_ELECTION_GRACE)
-        self._report_stalled()
+        self._report_overdue_letter()
 
-    def _report_stalled(self) -> None:
-        """Name one partition for each error that holds up any."""
-        stalled = {error: each for each in self.partitions() if (error := each.stalled_by)}
-        problems = []
-        for error, partition in stalled.items():
-            problems.append(f"{partition.store} waits at offset {partition.position}: {error}")
-            if error == DeadLetterPendingError.__name__ and self._dead_letters is not None:
-                problems[-1] += self._dead_letters.last_error.remark
-        if problems:
-            self._reporter.report("partitions", "; ".join(problems))
-        else:
+    def _report_overdue_letter(self) -> None:
+        """Name one of the partitions whose dead letter Kafka does not accept."""
+        partition = next((each for each in self.partitions() if each.has_overdue_letter), None)
+        if partition is None or self._dead_letters is None:
             self._reporter.resolve("partitions")
+            return
+        cause = DeadLetterPendingError.__name__ + self._dead_letters.last_error.remark
+        problem = f"{partition.store} waits at offset {partition.position}: {cause}"
+        self._reporter.report("partitions", problem)
 
     def _is_locked_out(self) -> bool:
         return any(

@@ -35,12 +35,13 @@ from saferetry._idempotency.verdict import Verdict, decide
 from saferetry._kafka.messages import offset_of
 from saferetry._runtime.blocking import StepRunner
 from saferetry._runtime.status import PartitionStatus
+from saferetry._runtime.tracing import untraced
 
 # All durations are in seconds.
 _FLUSH_INTERVAL = 1.0  # between offset updates while handlers touch no data
 _IDLE_CHECK_INTERVAL = 60.0  # between checks of an idle partition's stored offset
 _PAUSE_WARNING_INTERVAL = 60.0  # between reports of a paused partition, so that alerts keep firing
-_LONG_WAIT = 60.0  # for a server, after which the worker is not ready
+_LONG_WAIT = 60.0  # for Kafka to accept a dead letter, after which the worker is not ready
 
 _log = logging.getLogger("saferetry")
 
@@ -104,7 +105,7 @@ class Partition:
         is_blocked: Whether it has ended in a pause that only an operator can end, as far as one of
             the app's own servers is the cause.
         rejections: Those that the app's own client has met in the latest calls.
-        stalled_by: The name of the latest error, once it has long been waiting for a server.
+        has_overdue_letter: Whether it has long been waiting for Kafka to accept a dead letter.
         list_length: How many messages a `batch=True` handler is being called with; otherwise 0.
     """
 
@@ -130,7 +131,7 @@ class Partition:
         self.is_blocked = False
         self.list_length = 0
         self.rejections: Rejections | None = None
-        self.stalled_by: str | None = None
+        self.has_overdue_letter = False
 
         self._run_steps = run_steps
         self._are_all_blocked = are_all_blocked
@@ -257,7 +258,8 @@ class Partition:
         # Read before the buffer, which by then holds every message below it.
         complete_below = self.buffer.complete_below
         if not self._discard_processed():
-            self._run_steps(self.store.check_unchanged())
+            with untraced():
+                self._run_steps(self.store.check_unchanged())
             self._position = max(self._position, complete_below)
             self.flush_offset()
             self._end_pause()
@@ -377,10 +379,11 @@ class Partition:
         self.is_retrying = True
         # MongoDB's errors have had their backoff in the worker, and asking for a letter is free.
         fault = classify(exc, has_authenticated=True)
-        is_short = fault.may_pass or isinstance(exc, DeadLetterPendingError)
-        self._pause.start(grows=not is_short)
-        # One message that the handler keeps retrying must not take a service out of its rotation.
-        self._note_wait(exc if is_short or self.is_blocked else None)
+        awaits_letter = isinstance(exc, DeadLetterPendingError)
+        self._pause.start(grows=not (fault.may_pass or awaits_letter))
+        # What one message waits for must not take a service out of its rotation. The producer of
+        # dead letters, however, serves the whole process.
+        self._note_wait(awaits_letter=awaits_letter)
         if self._pause.take_warning():
             reason = with_reason(error_name(exc), exc)
             if fault is Fault.PERMANENT:
@@ -401,19 +404,19 @@ class Partition:
                     exc=exc,
                 )
 
-    def _note_wait(self, exc: BaseException | None) -> None:
-        """Continue the wait for a server after this error, or end it."""
-        if exc is None:
-            self._waiting_since, self.stalled_by = math.inf, None
+    def _note_wait(self, *, awaits_letter: bool) -> None:
+        """Continue the wait for a dead letter's acknowledgement, or end it."""
+        if not awaits_letter:
+            self._waiting_since, self.has_overdue_letter = math.inf, False
             return
         now = clock.monotonic()
         seconds_retrying = (self.seconds_in_flight or 0.0) - self.seconds_working
         self._waiting_since = min(self._waiting_since, now - seconds_retrying)
         if now - self._waiting_since >= _LONG_WAIT:
-            self.stalled_by = error_name(exc)
+            self.has_overdue_letter = True
 
     def _end_pause(self) -> None:
-        self._note_wait(None)
+        self._note_wait(awaits_letter=False)
         if self._pause.reset():
             _log.info("%s has resumed, and is at offset %s", self.store, self._position)
 
