@@ -77,6 +77,14 @@ def test_each_alert_has_a_rule_test_and_an_entry_in_the_runbook():
     assert re.findall(r"runbook: docs/runbook.md#(\w+)", RULES) == list(map(str.lower, ALERTS))
 
 
+@pytest.mark.parametrize("event", ["a failed scrape", "a restarted process", "a rolling deploy"])
+def test_the_rule_test_of_a_harmless_event_feeds_every_alert(event):
+    (case,) = re.findall(rf"name: no alert fires for {event}\n(?:.+\n)+", RULE_TESTS)
+    inputs = set(re.findall(r'\bsaferetry_\w+|(?:kind|state)="\w+"', RULES))
+    inputs.discard("saferetry_events_created")  # the rules must do without it
+    assert [each for each in inputs if each not in case] == []
+
+
 @pytest.mark.parametrize("line", COMMANDS)
 def test_the_command_line_accepts_each_command_of_the_runbook(line):
     command = typer.main.get_command(command_line)

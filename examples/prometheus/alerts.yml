@@ -4,11 +4,29 @@ groups:
   - name: saferetry
     interval: 30s  # the alerts on missing processes count samples at this interval
     rules:
-      # A counter appears with its first event, which `increase` alone would miss.
+      # The last known values of counters that Prometheus did not see ten minutes ago, because a
+      # scrape failed or Prometheus was down. After a gap of more than an hour, old counters look
+      # new, and their alerts fire for ten minutes. A longer range covers more, but loads more data.
+      - record: saferetry:events:before_gap
+        expr: |
+          last_over_time(saferetry_events_total[1h] offset 10m)
+          unless saferetry_events_total offset 10m
+          unless on (job, instance) up offset 10m == 1
+
+      # A counter appears with its first event, which `increase` alone would miss. The first line
+      # that has a value applies:
+      #   1. The counter says that it is new, so all its events count.
+      #   2. A gap has hidden it, so only the events since then count.
+      #   3. It was not there ten minutes ago, so all its events count.
+      #   4. It was there.
+      # prometheus-client's multiprocess mode exports no creation times. If such a server restarts
+      # at the same address and returns to its old count, the alert can be late or missing.
       - record: saferetry:events:increase10m
         expr: |
-          sum by (kind, app, handler, error) (
-            (saferetry_events_total unless saferetry_events_total offset 10m)
+          sum by (instance, kind, app, handler, error) (
+            (saferetry_events_total and saferetry_events_created > time() - 600)
+            or (saferetry_events_total - saferetry:events:before_gap >= 0)
+            or (saferetry_events_total unless saferetry_events_total offset 10m)
             or increase(saferetry_events_total[10m])
           )
 
@@ -66,9 +84,10 @@ groups:
           summary: "{{ $labels.app }} has stopped with {{ $labels.error }}"
           runbook: docs/runbook.md#saferetryrunstopped
 
-      # The event repeats once a minute while the problem lasts.
+      # The event repeats once a minute while the problem lasts. Each process counts by itself,
+      # because one slow rebalance in a deployment makes all of them report once.
       - alert: SaferetryNotReady
-        expr: sum by (app) (saferetry:events:increase10m{kind="unready"}) >= 5
+        expr: max by (app) (saferetry:events:increase10m{kind="unready"}) >= 5
         labels:
           severity: warning
         annotations:

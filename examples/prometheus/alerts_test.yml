@@ -274,3 +274,243 @@ tests:
             exp_annotations:
               summary: Calls of shop wait for documents in shop.stock
               runbook: docs/runbook.md#saferetrycontention
+
+  # The next three cases feed every alert. Their counters hold the events of a past incident, whose
+  # alerts end after ten minutes. The service is healthy from then on.
+  - name: no alert fires for a failed scrape
+    interval: 1m
+    input_series:
+      - series: up{instance="a"}
+        values: 1x19 0 1x30
+      - series: saferetry_events_total{kind="stopped", app="shop", error="SafeRetryError", instance="a"}
+        values: 20x19 stale 20x30
+      - series: saferetry_events_total{kind="unready", app="shop", instance="a"}
+        values: 20x19 stale 20x30
+      - series: saferetry_events_total{kind="paused", app="shop", handler="add", instance="a"}
+        values: 20x19 stale 20x30
+      - series: saferetry_events_total{kind="failed", app="shop", handler="add", error="KeyError", instance="a"}
+        values: 20x19 stale 20x30
+      - series: saferetry_events_total{kind="gave_up", handler="insert", error="AutoReconnect", instance="a"}
+        values: 20x19 stale 20x30
+      - series: saferetry_events_total{kind="blocked", app="shop", handler="receipts", instance="a"}
+        values: 20x19 stale 20x30
+      - series: saferetry_consumer_lag{app="shop", topic="orders", partition="0", instance="a"}
+        values: 0x19 stale 0x30
+      - series: saferetry_consumer_in_flight_seconds{app="shop", topic="orders", partition="0", instance="a"}
+        values: 0x19 stale 0x30
+      - series: saferetry_outbox_oldest_seconds{app="shop", instance="a"}
+        values: 0x19 stale 0x30
+      - series: saferetry_outbox_items{app="shop", kind="parked", instance="a"}
+        values: 0x19 stale 0x30
+      - series: saferetry_dead_letters{app="shop", topic="orders", state="waiting", instance="a"}
+        values: 0x19 stale 0x30
+      - series: saferetry_dead_letters{app="shop", topic="orders", state="lost", instance="a"}
+        values: 0x19 stale 0x30
+      - series: saferetry_problems{app="shop", kind="unknown_calls", instance="a"}
+        values: 0x19 stale 0x30
+      - series: saferetry_contention_seconds_sum{app="shop", handler="add", collection="shop.stock", instance="a"}
+        values: 900+6x19 stale 1026+6x30
+    promql_expr_test: &nothing_fires
+      - expr: count_over_time(ALERTS{alertstate="firing"}[35m])
+        eval_time: 50m
+        exp_samples: []
+
+  - name: no alert fires for a restarted process
+    interval: 1m
+    input_series:
+      - series: up{instance="a"}
+        values: 1x19 0 0 1x30
+      - series: saferetry_events_total{kind="stopped", app="shop", error="SafeRetryError", instance="a"}
+        values: 20x19 stale
+      - series: saferetry_events_total{kind="unready", app="shop", instance="a"}
+        values: 20x19 stale
+      - series: saferetry_events_total{kind="paused", app="shop", handler="add", instance="a"}
+        values: 20x19 stale
+      - series: saferetry_events_total{kind="failed", app="shop", handler="add", error="KeyError", instance="a"}
+        values: 20x19 stale
+      - series: saferetry_events_total{kind="gave_up", handler="insert", error="AutoReconnect", instance="a"}
+        values: 20x19 stale
+      - series: saferetry_events_total{kind="blocked", app="shop", handler="receipts", instance="a"}
+        values: 20x19 stale
+      - series: saferetry_consumer_lag{app="shop", topic="orders", partition="0", instance="a"}
+        values: 0x19 stale _ 5000x3 0x26
+      - series: saferetry_consumer_in_flight_seconds{app="shop", topic="orders", partition="0", instance="a"}
+        values: 0x19 stale _ 0x30
+      - series: saferetry_outbox_oldest_seconds{app="shop", instance="a"}
+        values: 0x19 stale _ 0x30
+      - series: saferetry_outbox_items{app="shop", kind="parked", instance="a"}
+        values: 0x19 stale _ 0x30
+      - series: saferetry_dead_letters{app="shop", topic="orders", state="waiting", instance="a"}
+        values: 0x19 stale _ 0x30
+      - series: saferetry_dead_letters{app="shop", topic="orders", state="lost", instance="a"}
+        values: 0x19 stale _ 0x30
+      - series: saferetry_problems{app="shop", kind="unknown_calls", instance="a"}
+        values: 0x19 stale _ 0x30
+      - series: saferetry_contention_seconds_sum{app="shop", handler="add", collection="shop.stock", instance="a"}
+        values: 900+6x19 stale _ 0+6x30
+    promql_expr_test: *nothing_fires
+
+  - name: no alert fires for a rolling deploy
+    interval: 1m
+    input_series:
+      - series: up{instance="old"}
+        values: 1x17 0 1 1 0 stale
+      - series: saferetry_events_total{kind="stopped", app="shop", error="SafeRetryError", instance="old"}
+        values: 20x17 stale 20 20 stale
+      - series: saferetry_events_total{kind="unready", app="shop", instance="old"}
+        values: 20x17 stale 20 20 stale
+      - series: saferetry_events_total{kind="paused", app="shop", handler="add", instance="old"}
+        values: 20x17 stale 20 20 stale
+      - series: saferetry_events_total{kind="failed", app="shop", handler="add", error="KeyError", instance="old"}
+        values: 20x17 stale 20 20 stale
+      - series: saferetry_events_total{kind="gave_up", handler="insert", error="AutoReconnect", instance="old"}
+        values: 20x17 stale 20 20 stale
+      - series: saferetry_events_total{kind="blocked", app="shop", handler="receipts", instance="old"}
+        values: 20x17 stale 20 20 stale
+      - series: saferetry_consumer_lag{app="shop", topic="orders", partition="0", instance="old"}
+        values: 0x17 stale 0 0 stale
+      - series: saferetry_consumer_in_flight_seconds{app="shop", topic="orders", partition="0", instance="old"}
+        values: 0x17 stale 0 0 stale
+      - series: saferetry_outbox_oldest_seconds{app="shop", instance="old"}
+        values: 0x17 stale 0 0 stale
+      - series: saferetry_outbox_items{app="shop", kind="parked", instance="old"}
+        values: 0x17 stale 0 0 stale
+      - series: saferetry_dead_letters{app="shop", topic="orders", state="waiting", instance="old"}
+        values: 0x17 stale 0 0 stale
+      - series: saferetry_dead_letters{app="shop", topic="orders", state="lost", instance="old"}
+        values: 0x17 stale 0 0 stale
+      - series: saferetry_problems{app="shop", kind="unknown_calls", instance="old"}
+        values: 0x17 stale 0 0 stale
+      - series: saferetry_contention_seconds_sum{app="shop", handler="add", collection="shop.stock", instance="old"}
+        values: 900+6x17 stale 1014 1020 stale
+      - series: up{instance="new"}
+        values: _x19 0 1x30
+      - series: saferetry_consumer_lag{app="shop", topic="orders", partition="0", instance="new"}
+        values: _x22 5000x3 0x25
+      - series: saferetry_consumer_in_flight_seconds{app="shop", topic="orders", partition="0", instance="new"}
+        values: _x20 0x30
+      - series: saferetry_outbox_oldest_seconds{app="shop", instance="new"}
+        values: _x20 0x30
+      - series: saferetry_outbox_items{app="shop", kind="parked", instance="new"}
+        values: _x20 0x30
+      - series: saferetry_dead_letters{app="shop", topic="orders", state="waiting", instance="new"}
+        values: _x20 0x30
+      - series: saferetry_dead_letters{app="shop", topic="orders", state="lost", instance="new"}
+        values: _x20 0x30
+      - series: saferetry_problems{app="shop", kind="unknown_calls", instance="new"}
+        values: _x20 0x30
+      - series: saferetry_contention_seconds_sum{app="shop", handler="add", collection="shop.stock", instance="new"}
+        values: _x22 0+6x28
+    promql_expr_test: *nothing_fires
+
+  - name: one slow rebalance, which each of five workers reports once
+    interval: 1m
+    input_series:
+      - series: saferetry_events_total{kind="unready", app="shop", instance="a"}
+        values: _x20 1x30
+      - series: saferetry_events_total{kind="unready", app="shop", instance="b"}
+        values: _x20 1x30
+      - series: saferetry_events_total{kind="unready", app="shop", instance="c"}
+        values: _x20 1x30
+      - series: saferetry_events_total{kind="unready", app="shop", instance="d"}
+        values: _x20 1x30
+      - series: saferetry_events_total{kind="unready", app="shop", instance="e"}
+        values: _x20 1x30
+    promql_expr_test: *nothing_fires
+
+  - name: a gap in Prometheus's own data does not make a counter new
+    interval: 1m
+    input_series:
+      - series: up{instance="a"}
+        values: 1x14 _x20 1x20
+      - series: saferetry_events_total{kind="gave_up", handler="insert", error="AutoReconnect", instance="a"}
+        values: 3x14 _x20 3x20
+    promql_expr_test: *nothing_fires
+
+  - name: a failure counts although it has happened while scrapes failed
+    interval: 1m
+    input_series:
+      - series: up{instance="a"}
+        values: 1x19 0x14 1x9
+      - series: saferetry_events_total{kind="gave_up", handler="insert", error="AutoReconnect", instance="a"}
+        values: 3x19 stale _x14 4x9
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="SaferetryOperationsFailing", alertstate="firing"})
+        eval_time: 36m
+        exp_samples: [{value: 1}]
+
+  - name: a new process's first failure counts, even before its first scrape
+    interval: 1m
+    input_series:
+      - series: up{instance="a"}
+        values: _x19 0 1x9
+      - series: saferetry_events_total{kind="gave_up", handler="insert", error="AutoReconnect", instance="a"}
+        values: _x20 1x9
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="SaferetryOperationsFailing", alertstate="firing"})
+        eval_time: 21m
+        exp_samples: [{value: 1}]
+
+  - name: a restarted process's first failure counts, although its counter looks unchanged
+    interval: 1m
+    input_series:
+      - series: up{instance="a"}
+        values: 1x19 0 1x9
+      - series: saferetry_events_total{kind="gave_up", handler="insert", error="AutoReconnect", instance="a"}
+        values: 1x19 stale 1x9
+      - series: saferetry_events_created{kind="gave_up", handler="insert", error="AutoReconnect", instance="a"}
+        values: 0x19 stale 1250x9
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="SaferetryOperationsFailing", alertstate="firing"})
+        eval_time: 22m
+        exp_samples: [{value: 1}]
+
+  - name: without creation times, a first failure counts some time after a restart
+    interval: 1m
+    input_series:
+      - series: up{instance="a"}
+        values: 1x19 0 1x29
+      - series: saferetry_events_total{kind="gave_up", handler="insert", error="AutoReconnect", instance="a"}
+        values: 1x19 stale _x19 1x9
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="SaferetryOperationsFailing", alertstate="firing"})
+        eval_time: 41m
+        exp_samples: [{value: 1}]
+
+  - name: lasting faults fire despite a failed scrape
+    interval: 1m
+    input_series:
+      - series: up{instance="a"}
+        values: 1x9 0 1x20
+      - series: saferetry_events_total{kind="stopped", app="shop", error="SafeRetryError", instance="a"}
+        values: 1+12x9 stale 133+12x20
+      - series: saferetry_events_total{kind="unready", app="shop", instance="a"}
+        values: 1+12x9 stale 133+12x20
+      - series: saferetry_events_total{kind="paused", app="shop", handler="add", instance="a"}
+        values: 1+12x9 stale 133+12x20
+      - series: saferetry_events_total{kind="failed", app="shop", handler="add", error="KeyError", instance="a"}
+        values: 1+12x9 stale 133+12x20
+      - series: saferetry_events_total{kind="gave_up", handler="insert", error="AutoReconnect", instance="a"}
+        values: 1+12x9 stale 133+12x20
+      - series: saferetry_events_total{kind="blocked", app="shop", handler="receipts", instance="a"}
+        values: 1+12x9 stale 133+12x20
+      - series: saferetry_consumer_lag{app="shop", topic="orders", partition="0", instance="a"}
+        values: 2000x9 stale 2000x20
+      - series: saferetry_consumer_in_flight_seconds{app="shop", topic="orders", partition="0", instance="a"}
+        values: 2000x9 stale 2000x20
+      - series: saferetry_outbox_oldest_seconds{app="shop", instance="a"}
+        values: 2000x9 stale 2000x20
+      - series: saferetry_outbox_items{app="shop", kind="parked", instance="a"}
+        values: 2000x9 stale 2000x20
+      - series: saferetry_dead_letters{app="shop", topic="orders", state="waiting", instance="a"}
+        values: 2000x9 stale 2000x20
+      - series: saferetry_dead_letters{app="shop", topic="orders", state="lost", instance="a"}
+        values: 2000x9 stale 2000x20
+      - series: saferetry_problems{app="shop", kind="unknown_calls", instance="a"}
+        values: 2000x9 stale 2000x20
+      - series: saferetry_contention_seconds_sum{app="shop", handler="add", collection="shop.stock", instance="a"}
+        values: 0+120x9 stale 1320+120x20
+    promql_expr_test:
+      - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
+        eval_time: 30m
+        exp_samples: [{value: 14}]  # all but the two alerts on missing processes
