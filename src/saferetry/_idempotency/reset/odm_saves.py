@@ -20,10 +20,9 @@ from functools import partial, wraps
 from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from wrapt import wrap_function_wrapper
-
 from saferetry._driver.binding import current_transaction
 from saferetry._driver.outside import left_transactions
+from saferetry._idempotency import beanie_cache
 from saferetry._transaction.base import Transaction
 from saferetry._transaction.context import active_scopes
 from saferetry._transaction.state import State
@@ -330,12 +329,7 @@ def _patch_beanie(base: Any) -> None:
         if (transaction := current_transaction.get()) and (usage := _usages.get(transaction)):
             usage.loaded.add(id(document))
 
-    def cache(original: Callable[..., object], _cache: object, args: Any, kwargs: Any) -> object:
-        # No rollback clears the cache of `use_cache`, so a rerun would find undone writes in it.
-        return None if current_transaction.get() else original(*args, **kwargs)
-
-    for method in ("get", "set"):
-        wrap_function_wrapper("beanie.odm.cache", f"LRUCache.{method}", cache)
+    beanie_cache.bypass_in_handlers()
     _follow_creation(base)
     for method in ("insert", "replace", "save", "save_changes"):
         _wrap_method(base, method, save)
