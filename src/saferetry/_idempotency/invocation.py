@@ -122,15 +122,18 @@ class Invocation:
 
     def _arguments_for_fallback(self) -> dict[str, Any]:
         try:
-            snapshot = self._begin_attempt(needs_iterators=False)
+            snapshot = self._begin_attempt(is_fallback=True)
         except UnusableValueError:  # they cannot be copied, and so the handler has never had them
             return dict(self._bound.arguments)
         return {name: snapshot.copy(value) for name, value in self._bound.arguments.items()}
 
-    def _begin_attempt(self, *, needs_iterators: bool = True) -> ArgumentSnapshot:
+    def _begin_attempt(self, *, is_fallback: bool = False) -> ArgumentSnapshot:
+        needs_iterators = not is_fallback
         if self._inputs is not None:
             self._inputs.prepare_rerun()
         if self._snapshot is not None:
+            if not is_fallback:
+                self._snapshot.restore_requests()
             self.restore_arguments()
             self._check_documents()
         arguments: Mapping[str, Any] = self._bound.arguments

@@ -13,6 +13,7 @@ from bson import SON, ObjectId
 
 from saferetry._driver.topology import namespace_of
 from saferetry._idempotency.reset.changes import ChangeWatch
+from saferetry._idempotency.reset.django_requests import RequestSnapshot, is_django_request
 from saferetry._idempotency.reset.odm import DocumentSnapshot
 from saferetry._identity.canonical import too_deep
 from saferetry._identity.messages import (
@@ -83,6 +84,7 @@ class ArgumentSnapshot:
         self._messages = MessageSnapshot()
         # The function that replaces a message's key or value, with a copy of the original.
         self._payloads: list[tuple[Callable[[object], None], object]] = []
+        self._requests: list[RequestSnapshot] = []
         self._given = dict(arguments)
         self._arguments = {}
         for name, value in arguments.items():
@@ -130,6 +132,15 @@ class ArgumentSnapshot:
             self._refill(container, saved)
         return {name: self._fresh(value) for name, value in self._arguments.items()}
 
+    def restore_requests(self) -> None:
+        """Reset Django's requests, which is only for a rerun.
+
+        After a call that fails, the view may need what the handler has left, such as a message
+        for the user, or a count of wrong passwords in the session.
+        """
+        for request in self._requests:
+            request.restore()
+
     def _refill(self, container: Any, saved: _Items) -> None:
         if isinstance(saved, dict):
             items = {key: self._fresh(item) for key, item in saved.items()}
@@ -155,6 +166,8 @@ class ArgumentSnapshot:
         if kind is tuple:
             return tuple(map(self._save, value))
         self.odm.search(value)
+        if is_django_request(value):
+            self._requests.append(RequestSnapshot(value))
         if self._save_payloads(value):
             return self._copy(value)
         return _PlainCopy(self._copier.deep_copy(value))

@@ -60,9 +60,10 @@ class ObjectState:
     def of(cls, owner: Any) -> ObjectState:
         """Return the present state of any object."""
         items: Any = ()
-        if isinstance(owner, dict):
+        kind = type(owner)  # unlike `isinstance`, this does not evaluate a lazy proxy
+        if issubclass(kind, dict):
             items = dict(dict.items(owner))
-        elif isinstance(owner, CONTAINERS):
+        elif issubclass(kind, CONTAINERS):
             items = items_of(owner)
         return cls(owner, dict(dict_of(owner)), slots_of(owner), items)
 
@@ -100,6 +101,8 @@ class ObjectState:
             slot.__delete__(owner)
         for slot, value in self._slots.items():
             slot.__set__(owner, renew(value))
+        if not issubclass(type(owner), CONTAINERS):  # `isinstance` would evaluate a lazy proxy
+            return
         if isinstance(owner, dict):
             _reset_dict(owner, {key: renew(item) for key, item in self._items.items()})
         elif isinstance(owner, list):

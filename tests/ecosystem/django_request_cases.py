@@ -1,0 +1,135 @@
+"""Handlers that take Django's request. `test_django_requests.py` gives them to Django's runner."""
+
+import contextvars
+from contextlib import suppress
+
+from django.contrib import auth, messages
+from django.db import models
+from django.http import HttpResponse
+from django.test import SimpleTestCase
+from django.urls import path
+from forum.models import Customer, Order, Post, Stock, Topic
+
+from saferetry.integrations.django import create_app
+
+shop = create_app("shop")
+urlpatterns = [path("", lambda request: HttpResponse(request.META["view"](request)))]
+
+
+def as_another_caller(function, **arguments):
+    contextvars.Context().run(function, **arguments)
+
+
+class RequestTests(SimpleTestCase):
+    databases = "__all__"
+
+    def setUp(self):
+        for model in (Customer, Order, Stock):
+            model.objects.all().delete()
+        Stock.objects.create()
+        self.customer = Customer.objects.create(name="alice")
+        self.runs = 0
+        session = self.client.session
+        session["cart"] = ["book", "pen"]
+        session.save()
+
+    def meet_one_conflict(self):
+        self.runs += 1
+        stock = Stock.objects.get()
+        if self.runs == 1:
+            as_another_caller(Stock.objects.update, sold=models.F("sold") + 1)
+        stock.sold += 1
+        stock.save()
+
+    def handler(self, function, **options):
+        return shop.once(key=lambda request: "k", same=(), name=self.id(), **options)(function)
+
+    def post(self, view):
+        """Send a request, and return the messages for its user."""
+        response = self.client.post("/", {"price": 30}, view=view)
+        return [str(each) for each in messages.get_messages(response.wsgi_request)]
+
+    def check_out_once(self, before):
+        @self.handler
+        def check_out(request):
+            request.user.balance -= int(request.POST["price"])
+            request.user.save()
+            request.session.get("cart", []).append("gift")
+            Order.objects.create(items=request.session.pop("cart", []))
+            messages.success(request, "Thank you")
+            self.meet_one_conflict()
+
+        def view(request):
+            before(request)
+            messages.info(request, "Welcome")
+            check_out(request)
+            assert request.user.balance == 70
+
+        self.client.force_login(self.customer)
+        assert self.post(view) == ["Welcome", "Thank you"]
+        assert self.runs == 2
+        assert Customer.objects.get().balance == 70
+        assert Order.objects.get().items == ["book", "pen", "gift"]
+        assert "cart" not in self.client.session
+
+    def test_a_rerun_finds_the_request_as_it_came(self):
+        self.check_out_once(before=lambda request: None)
+
+    def test_a_rerun_finds_the_request_as_the_view_had_loaded_it(self):
+        self.check_out_once(before=lambda request: request.user.is_authenticated)
+
+    def test_a_rerun_loads_a_lazy_user_again(self):
+        @self.handler
+        def charge(request):
+            self.runs += 1
+            request.user.balance -= 30
+            if self.runs == 1:
+                as_another_caller(Customer.objects.update, balance=200)
+            request.user.save()
+
+        self.client.force_login(self.customer)
+        self.post(charge)
+        assert Customer.objects.get().balance == 170
+
+    def check_failure_is_remembered(self, **options):
+        def redeem(request):
+            request.session["tries"] = request.session.get("tries", 0) + 1
+            messages.error(request, "Wrong code")
+            raise ValueError
+
+        def view(request):
+            with suppress(ValueError):
+                self.handler(redeem, **options)(request)
+
+        assert self.post(view) == ["Wrong code"]
+        assert self.client.session["tries"] == 1
+
+    def test_a_failed_call_keeps_its_session_and_messages(self):
+        self.check_failure_is_remembered()
+
+    def test_on_failure_keeps_them_too(self):
+        self.check_failure_is_remembered(on_failure=lambda failure: None)
+
+    def test_a_login_in_a_rerun_keeps_the_cart(self):
+        @self.handler
+        def sign_in(request):
+            auth.login(request, self.customer)
+            self.meet_one_conflict()
+
+        self.post(sign_in)
+        assert self.runs == 2
+        assert self.client.session["cart"] == ["book", "pen"]
+        assert self.client.session[auth.SESSION_KEY] == str(self.customer.pk)
+
+    def test_a_foreign_key_named_topic_is_loaded_in_the_transaction(self):
+        @shop.once(key="post.pk", same=())
+        def reply(post):
+            self.runs += 1
+            post.topic.replies += 1
+            if self.runs == 1:
+                as_another_caller(Topic.objects.update, replies=1)
+            post.topic.save()
+
+        Post.objects.create(topic=Topic.objects.create())
+        reply(Post.objects.get())
+        assert Topic.objects.get().replies == 2
