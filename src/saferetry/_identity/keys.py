@@ -14,6 +14,7 @@ from uuid import UUID
 from bson import ObjectId
 
 from saferetry._base.blame import UnusableValueError
+from saferetry._base.objects import is_cached_property
 from saferetry._base.signatures import signature_of
 from saferetry._base.validation import require
 from saferetry._identity.messages import message_of
@@ -124,7 +125,7 @@ class KeyRule:
             value = instance
         for step in steps:
             try:
-                value = value[step] if isinstance(value, Mapping) else getattr(value, step)
+                value = _member_of(value, step)
             except (KeyError, AttributeError):
                 raise TypeError(
                     f"{self._origin}: the idempotency key is {path!r}, but the "
@@ -175,6 +176,19 @@ class KeyRule:
             f"{self._origin}: an idempotency key must be a string, an integer, a UUID, an "
             f"ObjectId, a date or bytes, or a tuple of these, not {found}"
         )
+
+
+def _member_of(value: object, name: str) -> object:
+    """Return an object's attribute, or a mapping's item, or else that mapping's property."""
+    if isinstance(value, Mapping):
+        try:
+            return value[name]
+        except KeyError:
+            # Not any attribute: a missing item named "items" or "values" would give a method.
+            is_property = isinstance(getattr(type(value), name, None), property)
+            if not (is_property or is_cached_property(value, name)):
+                raise
+    return getattr(value, name)
 
 
 def composite_key(parts: Sequence[str]) -> str:
