@@ -11,7 +11,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 
 import pymongo
+from pymongo.asynchronous.mongo_client import AsyncMongoClient as _AsyncDriverClient
 from pymongo.client_options import ClientOptions
+from pymongo.synchronous.mongo_client import MongoClient as _DriverClient
 
 from saferetry import _deprecated
 from saferetry._base.background_log import logging_in_background
@@ -28,6 +30,7 @@ from saferetry._driver.effects import with_outcome
 from saferetry._driver.explicit_session import ExplicitSession
 from saferetry._driver.hooks import ClientHooks
 from saferetry._driver.log_handlers import isolate_log_handlers
+from saferetry._driver.mocked import refuse_if_mocked
 from saferetry._driver.operation import TRANSACTION_ENDS, WRITE_COMMANDS, Operation
 from saferetry._driver.topology import set_up_mistake
 from saferetry._driver.types import AnyClient
@@ -70,7 +73,7 @@ class _RetryingClientMixin(ClientHooks):
 
     if not TYPE_CHECKING:  # type checkers infer the document type from PyMongo's own signature
 
-        @with_parameters_of(pymongo.MongoClient.__init__)
+        @with_parameters_of(_DriverClient.__init__)
         @handles_secrets
         def __init__(self, *args: Any, saferetry: Settings | None = None, **kwargs: Any) -> None:
             require(
@@ -211,7 +214,7 @@ def _warn_without_timeout(options: ClientOptions, given: list[str]) -> None:
         _log.warning(_NO_TIMEOUT, _REPLACE_TIMEOUT if given else _ADD_TIMEOUT)
 
 
-class MongoClient(_RetryingClientMixin, pymongo.MongoClient[_DocumentType]):  # type: ignore[misc]  # hooks
+class MongoClient(_RetryingClientMixin, _DriverClient[_DocumentType]):  # type: ignore[misc]  # hooks
     """A `pymongo.MongoClient` that keeps retrying a write under its original `txnNumber`.
 
     It takes PyMongo's arguments and behaves the same, except after a lost connection, a timeout or
@@ -225,7 +228,7 @@ class MongoClient(_RetryingClientMixin, pymongo.MongoClient[_DocumentType]):  # 
         saferetry: the settings; by default they are read from the environment.
 
     Raises:
-        ConfigurationError: a setting is invalid.
+        ConfigurationError: a setting is invalid, or a test has replaced PyMongo's client by a mock.
 
     Example:
         client = MongoClient("mongodb://localhost:27017/shop?replicaSet=rs0&socketTimeoutMS=10000")
@@ -244,17 +247,19 @@ class MongoClient(_RetryingClientMixin, pymongo.MongoClient[_DocumentType]):  # 
 
     else:
 
-        @with_parameters_of(pymongo.MongoClient.__init__)
+        @with_parameters_of(_DriverClient.__init__)
+        @handles_secrets
         def __new__(cls, *args: Any, saferetry: Settings | None = None, **kwargs: Any) -> Any:  # noqa: D102
             # Tests that were written for release 0.1 rely on this to stay off the real server.
             if getattr(pymongo.MongoClient, "__module__", None) == "mongomock.patch":
                 _deprecated.warn("mongomock.patch", "saferetry.testing.MockClient")
                 mock = pymongo.MongoClient(*args, **kwargs)
                 return _deprecated.load("clients").wrap(mock, saferetry)
+            refuse_if_mocked(_DriverClient)
             return super().__new__(cls)
 
 
-class AsyncMongoClient(_RetryingClientMixin, pymongo.AsyncMongoClient[_DocumentType]):  # type: ignore[misc]  # hooks
+class AsyncMongoClient(_RetryingClientMixin, _AsyncDriverClient[_DocumentType]):  # type: ignore[misc]  # hooks
     """A `pymongo.AsyncMongoClient` with the retry policy and arguments of `MongoClient`."""
 
     async def close(self) -> None:
@@ -267,6 +272,14 @@ class AsyncMongoClient(_RetryingClientMixin, pymongo.AsyncMongoClient[_DocumentT
     if TYPE_CHECKING:
 
         async def __aenter__(self) -> Self: ...
+
+    else:
+
+        @with_parameters_of(_DriverClient.__init__)
+        @handles_secrets
+        def __new__(cls, *args: Any, saferetry: Settings | None = None, **kwargs: Any) -> Any:  # noqa: ARG004, D102
+            refuse_if_mocked(_AsyncDriverClient)
+            return super().__new__(cls)
 
 
 def require_own_client(client: object, subject: str) -> None:
@@ -283,9 +296,9 @@ def require_own_client(client: object, subject: str) -> None:
         remedy = "beside or instead of Motor's, use: from saferetry import AsyncMongoClient"
     elif "flask_pymongo" in packages:
         remedy = "pass the cx of saferetry.integrations.flask.PyMongo"
-    elif isinstance(client, pymongo.AsyncMongoClient):
+    elif isinstance(client, _AsyncDriverClient):
         remedy = "from saferetry import AsyncMongoClient"
-    elif isinstance(client, pymongo.MongoClient):
+    elif isinstance(client, _DriverClient):
         remedy = "from saferetry import MongoClient"
     else:
         remedy = "pass saferetry.MongoClient(uri), or AsyncMongoClient(uri) for async code"

@@ -9,8 +9,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Self
 
-from pymongo import MongoClient
 from pymongo.errors import AutoReconnect, ConfigurationError, OperationFailure
+from pymongo.synchronous.mongo_client import MongoClient
 
 from saferetry._demo.binaries import find_mongod, library_environment
 from saferetry._demo.ports import reserve_port

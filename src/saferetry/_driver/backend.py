@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-import pymongo
+from pymongo.asynchronous.mongo_client import AsyncMongoClient
 
 from saferetry._base import steps
 from saferetry._base.steps import Steps
@@ -33,12 +33,12 @@ ASYNC = Backend(run=steps.run_async, run_shielded=steps.run_shielded)
 
 def backend_of(client: AnyClient) -> Backend:
     """Return the backend that a client belongs to."""
-    return ASYNC if isinstance(client, pymongo.AsyncMongoClient) else SYNC
+    return ASYNC if isinstance(client, AsyncMongoClient) else SYNC
 
 
 def is_async(client: AnyClient) -> bool:
     """Return whether a client is an `AsyncMongoClient`."""
-    return isinstance(client, pymongo.AsyncMongoClient)
+    return isinstance(client, AsyncMongoClient)
 
 
 def event_loop_of(client: AnyClient) -> asyncio.AbstractEventLoop | None:

@@ -10,6 +10,7 @@ from typing import Any
 import pymongo
 from bson import ObjectId
 from pymongo.errors import OperationFailure
+from pymongo.synchronous.mongo_client import MongoClient
 
 from saferetry._base.deadline import capped
 from saferetry._base.error_codes import Code
@@ -71,7 +72,7 @@ def _probe(client: AnyClient, timeout: float | None) -> _ClusterMarks:
         name: value for name, value in client._init_kwargs.items() if name not in _NOT_FOR_THE_PROBE
     }
     reply: Document
-    with pymongo.timeout(timeout), pymongo.MongoClient[Any](**options) as temporary:
+    with pymongo.timeout(timeout), MongoClient[Any](**options) as temporary:
         try:
             reply = temporary.config.command("find", "version", singleBatch=True)
         except OperationFailure as exc:

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, MutableMapping
 from typing import Any, TypeAlias
 
-import pymongo
 from pymongo.asynchronous.client_session import AsyncClientSession
 from pymongo.asynchronous.collection import AsyncCollection
+from pymongo.asynchronous.mongo_client import AsyncMongoClient
 from pymongo.client_session import ClientSession
 from pymongo.collection import Collection
+from pymongo.synchronous.mongo_client import MongoClient
 
-AnyClient: TypeAlias = pymongo.MongoClient[Any] | pymongo.AsyncMongoClient[Any]
+AnyClient: TypeAlias = MongoClient[Any] | AsyncMongoClient[Any]
 AnyCollection: TypeAlias = Collection[Any] | AsyncCollection[Any]
 AnySession: TypeAlias = ClientSession | AsyncClientSession
 
