@@ -178,7 +178,6 @@ CALLS = [
         ),
         [3],
     ),
-    (lambda c: c.insert_one({"_id": uuid.UUID(int=1)}), [1, uuid.UUID(int=1)]),
     (lambda c: c.distinct("_id", maxTimeMS=100, comment="x"), [1]),
 ]
 

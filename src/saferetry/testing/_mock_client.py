@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import threading
 import uuid
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -14,37 +14,50 @@ from contextlib import (
 )
 from functools import partial
 from itertools import islice
-from typing import Any, cast
+from typing import Any, Self, cast
 from unittest import mock
 
 import wrapt
+from bson.codec_options import CodecOptions
 from pymongo.errors import OperationFailure
 from pymongo.read_concern import ReadConcern
 from pymongo.write_concern import WriteConcern
 
 from saferetry._base.error_codes import Code
+from saferetry._driver.arguments import documents_in
 from saferetry._driver.backend import is_async
-from saferetry._driver.binding import AmbientTransaction, ambient_session, transaction_of
+from saferetry._driver.binding import (
+    OR_OUTSIDE,
+    AmbientTransaction,
+    ambient_session,
+    transaction_of,
+)
 from saferetry._driver.explicit_session import ExplicitSession, new_explicit_session
 from saferetry._driver.types import AnyClient, AnySession
+from saferetry._rerun.watching import announce_if_read, announce_write
 from saferetry._retry.compat_hooks import compat_hooks
 from saferetry._transaction.budget import RetryBudget
 from saferetry._transaction.deployment import DeployedState, deployment_of
-from saferetry._transaction.outside import running_left_transactions, write_observers
+from saferetry._transaction.outside import running_left_transactions
 from saferetry.client import AsyncMongoClient, MongoClient
 from saferetry.settings import Settings
-from saferetry.testing._mongomock import documents_of, mongomock, supported_options
+from saferetry.testing._encoding import checking_values, decoded, warn_of_difference
+from saferetry.testing._mongomock import (
+    command_name,
+    documents_of,
+    mongomock,
+    new_client,
+    sort_pairs,
+    supported_options,
+    with_codec,
+)
 from saferetry.testing._transaction import MemoryDeployment, MemoryTransaction
 
 _WRITE_PREFIXES = ("insert_", "update_", "replace_", "delete_", "bulk_", "find_one_and_")
-_NOT_IN_TRANSACTIONS = (
-    "command",
-    "drop",
-    "list_collection",
-    "list_database",
-    "rename",
-    "server_info",
-)
+_SENDS_VALUES = (*_WRITE_PREFIXES, "aggregate", "count_documents", "distinct", "find")
+_CHANGES_DATA = (*_WRITE_PREFIXES, "command", "create_", "drop", "rename")
+_NOT_IN_TRANSACTIONS = ("drop", "list_collection", "list_database", "rename")
+_RETURNS_DATABASE = ("get_database", "get_default_database", "with_options")
 _NOT_AWAITED = (
     "allow_disk_use",
     "batch_size",
@@ -53,7 +66,6 @@ _NOT_AWAITED = (
     "hint",
     "limit",
     "max_time_ms",
-    "rewind",
     "skip",
     "sort",
     "with_options",
@@ -86,27 +98,28 @@ class _Adapter(_ObjectProxy):  # type: ignore[misc]  # untyped base
     def __repr__(self) -> str:
         return repr(self.__wrapped__)
 
-    def __iter__(self) -> Iterator[Any]:
-        return self if isinstance(self.__wrapped__, Iterator) else iter(self.__wrapped__)
-
-    def __next__(self) -> Any:
-        with _operation_lock, _without_left_transactions():  # a cursor reads at its first use
-            return next(self.__wrapped__)
-
-    async def __aiter__(self) -> AsyncIterator[Any]:
-        for document in self:
-            yield document
-
-    def to_list(self, length: int | None = None) -> Any:
-        documents = islice(self, length)
-        return _as_coroutine(list, documents) if is_async(self._self_client) else list(documents)
+    def __bool__(self) -> bool:
+        if isinstance(self.__wrapped__, mongomock.Collection | mongomock.Database):
+            warn_of_difference("cannot test a database or collection for truth: use `is not None`")
+        return True
 
     def _adapt(self, value: object) -> Any:
+        client = self._self_client
         if isinstance(value, mongomock.MongoClient):
-            return self._self_client
-        if type(value).__module__.startswith("mongomock.") or inspect.isgenerator(value):
-            return _Adapter(value, self._self_client)
+            return client
+        if isinstance(value, Iterator):
+            cursor_class = _AsyncCursor if is_async(client) else _Cursor
+            return cursor_class(value, client, self._codec())
+        if isinstance(value, mongomock.Collection | mongomock.Database):
+            return _Adapter(value, client)
         return value
+
+    def _codec(self) -> CodecOptions[Any] | None:
+        """Return the codec options that apply to its documents, if it has any."""
+        is_collection = isinstance(self.__wrapped__, mongomock.Collection)
+        if is_collection and cast("MockClient", self._self_client)._self_has_codec:  # noqa: SLF001 - a subclass
+            return cast("CodecOptions[Any]", self.__wrapped__.codec_options)
+        return None
 
     def _call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         client = self._self_client
@@ -124,26 +137,158 @@ class _Adapter(_ObjectProxy):  # type: ignore[misc]  # untyped base
         """Call a method, in the current handler's transaction if there is one."""
         compat_hooks.before_memory_call(self._self_client)
         name = method.__name__
-        operation = partial(method, *args, **supported_options(kwargs))
-        if name.startswith(_WRITE_PREFIXES) and running_left_transactions():
-            for observer in tuple(write_observers):
-                observer({self.__wrapped__.full_name})
+        # The arguments are read twice, and `insert_many` takes a generator.
+        args = tuple(list(each) if isinstance(each, Iterator) else each for each in args)
+        operation = partial(self._run, method, args, supported_options(kwargs))
+        if isinstance(self.__wrapped__, mongomock.Collection):
+            namespace = self.__wrapped__.full_name
+            if name.startswith(_WRITE_PREFIXES):
+                announce_write(self._self_client, {namespace})
+            else:
+                announce_if_read(self._self_client, namespace, name, args, kwargs)
         with (
             joined_transaction(self._self_client, session) as transaction,
             _operation_lock,
             _without_left_transactions(transaction),
         ):
             if isinstance(transaction, MemoryTransaction):
-                if name.startswith(_NOT_IN_TRANSACTIONS):
-                    error = OperationFailure(
-                        f"Cannot run {name!r} in a multi-document transaction",
-                        Code.OPERATION_NOT_SUPPORTED_IN_TRANSACTION.value,
-                    )
-                    transaction.lifecycle.doom(error, retry=False)
-                    raise error
+                _refuse_if_unsupported(transaction, name, [*args, *kwargs.values()])
                 if name.startswith(_WRITE_PREFIXES):
                     return transaction.write(documents_of(self.__wrapped__), operation)
             return self._adapt(operation())
+
+    def _run(
+        self, method: Callable[..., Any], args: tuple[Any, ...], options: dict[str, Any]
+    ) -> Any:
+        """Call mongomock, and apply the codec options that it ignores."""
+        name = method.__name__
+        returns_database = name in _RETURNS_DATABASE and not isinstance(
+            self.__wrapped__, mongomock.Collection
+        )
+        if returns_database and (given := options.pop("codec_options", None)):
+            return with_codec(method(*args, **options), given)
+        if name == "drop_database":  # mongomock would look for the adapter, by identity
+            (database,) = (*args, *options.values())
+            return method(database if isinstance(database, str) else database.name)
+        codec = self._codec()
+        if codec is None or not name.startswith(_SENDS_VALUES):
+            return method(*args, **options)
+        values = [*args, *options.values()]
+        if name == "find_one" and args and not isinstance(args[0], Mapping):
+            values.append({"_id": args[0]})
+        with checking_values(values, codec):
+            return decoded(method(*args, **options), codec)
+
+
+class _Cursor(_Adapter):
+    """The only adapter with `__next__`, because a handler refuses an iterator as its argument."""
+
+    def __init__(self, wrapped: object, client: AnyClient, codec: CodecOptions[Any] | None) -> None:
+        super().__init__(wrapped, client)
+        self._self_codec = codec
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self.__wrapped__.close()
+
+    def __getitem__(self, key: object) -> Any:
+        return decoded(super().__getitem__(key), self._self_codec)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._documents())
+
+    def next(self) -> Any:
+        return next(self)
+
+    def to_list(self, length: int | None = None) -> Any:
+        return list(islice(self._documents(), length))
+
+    def sort(self, key_or_list: Any, direction: object = None) -> Self:
+        keys = [(key_or_list, direction or 1)] if isinstance(key_or_list, str) else key_or_list
+        self.__wrapped__.sort(sort_pairs(keys))
+        return self
+
+    def comment(self, comment: object) -> Self:  # noqa: ARG002 - it has no effect in memory
+        return self
+
+    def rewind(self) -> Any:
+        self.__wrapped__.rewind()
+        return self
+
+    def _codec(self) -> CodecOptions[Any] | None:
+        return self._self_codec
+
+    def _documents(self) -> Iterator[Any]:
+        while True:
+            with _operation_lock, _without_left_transactions():  # a cursor reads at its first use
+                document = next(self.__wrapped__, None)
+            if document is None:
+                return
+            yield decoded(document, self._self_codec)
+
+
+class _AsyncCursor(_Cursor):
+    """A cursor of `AsyncMockClient`."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_exception: object) -> None:
+        self.__wrapped__.close()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        for document in self._documents():
+            return document
+        raise StopAsyncIteration
+
+    def __next__(self) -> Any:
+        warn_of_difference(
+            "cannot iterate over an async cursor synchronously: use `async for`, or "
+            "`await cursor.to_list()`"
+        )
+        return super().__next__()
+
+    async def next(self) -> Any:
+        return await anext(self)
+
+    async def to_list(self, length: int | None = None) -> Any:
+        return super().to_list(length)
+
+    async def rewind(self) -> Any:
+        return super().rewind()
+
+
+def _refuse_if_unsupported(
+    transaction: MemoryTransaction, method: str, arguments: list[Any]
+) -> None:
+    """Raise what a real client, or its server, raises for this operation in a handler."""
+    if method == "command" and command_name(arguments[0]).lower() == "buildinfo":
+        return  # like `server_info`, it is answered outside the transaction
+    writes_output = method == "aggregate" and any(
+        "$out" in stage or "$merge" in stage for stage in documents_in(arguments)
+    )
+    if transaction.is_rolled_back_here:  # a task that has outlived the rollback may still read
+        if writes_output or method.startswith(_CHANGES_DATA):
+            transaction.refuse_if_rolled_back()
+    elif method == "command":
+        raise transaction.refuse("db.command", f"use the collection's methods, {OR_OUTSIDE}")
+    elif writes_output:
+        raise transaction.refuse("$out and $merge", f"aggregate after the handler, {OR_OUTSIDE}")
+    elif method.startswith(_NOT_IN_TRANSACTIONS):
+        error = OperationFailure(
+            f"Cannot run {method!r} in a multi-document transaction",
+            Code.OPERATION_NOT_SUPPORTED_IN_TRANSACTION.value,
+        )
+        transaction.lifecycle.doom(error, retry=False)
+        raise error
 
 
 @contextmanager
@@ -166,9 +311,12 @@ class MockClient(_Adapter):
     Each instance is a separate server. Pass it to an `App`, or set `app.client` if the handlers
     are decorated already. Handlers run one at a time, so there are no write conflicts. It has no
     GridFS, and supports only mongomock's queries and updates. `retry_on` gives up after one
-    second. Of the arguments, only the default database in `host` and `tz_aware` count. Your own
-    transactions work only inside a handler. A direct call of a topic's handler also takes a stub or
-    the decoded value, which counts as a new message each time.
+    second. Your own transactions work only inside a handler. A direct call of a topic's handler
+    also takes a stub or the decoded value, which counts as a new message each time.
+
+    Of PyMongo's arguments, it uses the default database and the codec options, such as `tz_aware`
+    and `uuidRepresentation`. Pass those of your production client, because a value that they
+    cannot encode causes a `UserWarning`.
 
     Example:
         client = MockClient()
@@ -176,6 +324,7 @@ class MockClient(_Adapter):
     """
 
     __class__ = MongoClient  # type: ignore[assignment]  # for `isinstance`, as in `unittest.mock`
+    _self_has_codec = False  # as for a mongomock client that the API of release 0.1 has wrapped
     _loop = None  # it works in any event loop
     __enter__: Any = AbstractContextManager.__enter__  # returns this client, not mongomock's
     __aenter__: Any = AbstractAsyncContextManager.__aenter__
@@ -183,8 +332,14 @@ class MockClient(_Adapter):
     read_concern = ReadConcern()
     write_concern = WriteConcern()
 
-    def __init__(self, host: str = "mongodb://localhost/test", **options: Any) -> None:
-        super().__init__(mongomock.MongoClient(host, **options), self)
+    def __init__(
+        self,
+        host: str | Sequence[str] | None = "mongodb://localhost/test",
+        port: int | None = None,
+        **options: Any,
+    ) -> None:
+        super().__init__(new_client(host, port, options), self)
+        self._self_has_codec = True
         deployment = MemoryDeployment(uuid.uuid4().hex, [])
         self._saferetry = DeployedState(Settings(handler_retry_ms=1_000), deployment=deployment)
         self.topology_description = mock.Mock(server_descriptions=dict)
@@ -204,6 +359,9 @@ class AsyncMockClient(MockClient):
     """An in-memory `AsyncMongoClient`, with the behaviour and limits of `MockClient`."""
 
     __class__ = AsyncMongoClient  # type: ignore[assignment]  # for `isinstance`
+
+    async def aconnect(self) -> None:
+        """Do nothing, because there is no server to connect to."""
 
 
 def real_client_guard() -> MemoryTransaction:

@@ -3,24 +3,33 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import Any
 from unittest import mock
 
 import bson
 import wrapt
-from bson.binary import STANDARD
 from bson.codec_options import CodecOptions
 
 from saferetry._base.validation import extra
+from saferetry._driver.arguments import codec_from
 from saferetry._driver.types import Document
+from saferetry.testing._changes import Storage, install_recorders
+from saferetry.testing._encoding import encode_leniently
 
 with extra("testing"):
     import mongomock
 
-__all__ = ["documents_of", "mongomock", "supported_options"]
+__all__ = [
+    "command_name",
+    "documents_of",
+    "mongomock",
+    "new_client",
+    "sort_pairs",
+    "supported_options",
+    "with_codec",
+]
 
 _IGNORED_OPTIONS = (
     "authorizedCollections",
@@ -46,14 +55,42 @@ def supported_options(options: Mapping[str, Any]) -> _Kwargs:
         for name, value in options.items()
         if value is not None and name not in _IGNORED_OPTIONS
     }
-    if isinstance(supported.get("sort"), Mapping):
-        supported["sort"] = list(supported["sort"].items())
+    if isinstance(supported.get("sort"), Mapping | list | tuple):
+        supported["sort"] = sort_pairs(supported["sort"])
     return supported
 
 
-def documents_of(collection: Any) -> dict[object, Document]:
+def sort_pairs(sort: Mapping[str, Any] | Sequence[Any]) -> list[tuple[str, Any]]:
+    """Return a sort order as pairs with plain strings. A Beanie field would equal "$natural"."""
+    keys = sort.items() if isinstance(sort, Mapping) else sort
+    pairs = [(key, 1) if isinstance(key, str) else key for key in keys]
+    return [(str.__str__(field), direction) for field, direction in pairs]
+
+
+def new_client(host: str | Sequence[str] | None, port: int | None, options: _Kwargs) -> Any:
+    """Return a mongomock client with the codec options of the URI and the keywords."""
+    uri = host if isinstance(host, str) else next(iter(host or ()), "")
+    address, _, query = uri.partition("?")
+    address = address.replace("mongodb+srv://", "mongodb://")  # mongomock would ask the DNS
+    client: Any = mongomock.MongoClient(address, port, **options)
+    vars(client)["_codec_options"] = codec_from(query, options)
+    return client
+
+
+def with_codec(database: Any, codec: CodecOptions[Any]) -> Any:
+    """Return a database with these options. mongomock keeps those of the name's first use."""
+    database_class: Any = mongomock.Database
+    return database_class(database.client, database.name, database._store, codec_options=codec)  # noqa: SLF001 - mongomock's
+
+
+def command_name(command: str | Document) -> str:
+    """Return the name of the command that `Database.command` was given."""
+    return command if isinstance(command, str) else next(iter(command))
+
+
+def documents_of(collection: Any) -> Storage:
     """Return the storage of a mongomock collection, by `_id`."""
-    documents: dict[object, Document] = collection._store._documents  # noqa: SLF001 - mongomock's
+    documents: Storage = collection._store._documents  # noqa: SLF001 - mongomock's
     return documents
 
 
@@ -84,8 +121,7 @@ def _apply_sort(original: _Method, collection: Any, args: _Args, kwargs: _Kwargs
 def _answer_command(original: _Method, database: Any, args: _Args, kwargs: _Kwargs) -> Any:
     """Answer the commands that ODMs and health checks send at start-up."""
     command = args[0] if args else kwargs["command"]
-    name = command if isinstance(command, str) else next(iter(command))
-    match name.lower():
+    match command_name(command).lower():
         case "buildinfo":
             return database.client.server_info()
         case "hello" | "ismaster":
@@ -107,9 +143,8 @@ def _patch() -> None:
             import_module(f"mongomock.{name}")
             for name in ("codec_options", "collection", "database", "filtering")
         )
-    encode = partial(bson.encode, codec_options=CodecOptions(uuid_representation=STANDARD))
     vars(codec_options)["CodecOptions"] = CodecOptions
-    vars(collection)["BSON"] = mock.Mock(encode=encode)  # to accept UUIDs
+    vars(collection)["BSON"] = mock.Mock(encode=encode_leniently)
     for method in (
         "BulkOperationBuilder.add_replace",
         "BulkOperationBuilder.add_update",
@@ -120,6 +155,7 @@ def _patch() -> None:
     wrapt.wrap_function_wrapper(collection, "Collection._update", _apply_sort)
     wrapt.wrap_function_wrapper(database, "Database.command", _answer_command)
     wrapt.wrap_function_wrapper(filtering, "_get_compare_type", _rank_bounds)
+    install_recorders()
 
 
 _patch()

@@ -25,9 +25,10 @@ from saferetry._transaction.budget import RetryBudget
 from saferetry._transaction.context import active_scopes
 from saferetry._transaction.deployment import Deployment, deployment_of
 from saferetry._transaction.outside import running_left_transactions
-from saferetry._transaction.state import Trigger
+from saferetry._transaction.state import State, Trigger
 from saferetry.client import AsyncMongoClient, MongoClient
 from saferetry.errors import TransactionUsageError
+from saferetry.testing._changes import Changes, Storage
 
 _REAL_CLIENT = (
     "the app has an in-memory client, but its handler uses a real one; nothing was sent. Also "
@@ -108,8 +109,9 @@ class _Write:
     """What is needed to undo one write."""
 
     scopes: frozenset[object]
-    documents: dict[object, Document]  # the collection's storage, by `_id`
+    documents: Storage
     previous: dict[object, Document | None]  # the changed documents; None for an inserted one
+    order: list[object]  # the keys in their earlier order, if it has deleted any
 
     def current(self) -> dict[object, Document | None]:
         """Return the changed documents as they are now."""
@@ -117,12 +119,16 @@ class _Write:
 
     def undo(self) -> _Write:
         """Put the previous documents back, and return the write that this amounts to."""
-        inverse = _Write(self.scopes, self.documents, self.current())
+        order = list(self.documents) if self.order else []
+        inverse = _Write(self.scopes, self.documents, self.current(), order)
         for key, document in self.previous.items():
             if document is None:
                 self.documents.pop(key, None)
             else:
                 self.documents[key] = document
+        for key in reversed(self.order):
+            if key in self.documents:
+                self.documents.move_to_end(key, last=False)
         return inverse
 
 
@@ -150,7 +156,7 @@ class MemoryTransaction(Transaction):
 
     def session_for(self, client: AnyClient) -> AnySession | None:
         if client is self.session.client:
-            return self.session
+            return None if self.lifecycle.state is State.COMMITTED else self.session
         if _is_in_memory(client):
             return None  # another in-memory server
         self._refusal = TransactionUsageError(_REAL_CLIENT)
@@ -177,18 +183,15 @@ class MemoryTransaction(Transaction):
             self.lifecycle.doom(error, retry=True)
             self.lifecycle.interrupt_if_doomed()
 
-    def write(self, documents: dict[object, Document], operation: Callable[[], Any]) -> Any:
+    def write(self, documents: Storage, operation: Callable[[], Any]) -> Any:
         """Run an operation that changes these documents, and log what it changed."""
-        before = {key: copy.deepcopy(document) for key, document in documents.items()}
+        changes = Changes(documents)
         try:
-            return operation()
+            with changes.recording():
+                return operation()
         finally:
-            previous = {
-                key: before.get(key)
-                for key in before | documents
-                if before.get(key) != documents.get(key)
-            }
-            self._writes.append(_Write(active_scopes.get() | {self._digest}, documents, previous))
+            scopes = active_scopes.get() | {self._digest}
+            self._writes.append(_Write(scopes, documents, changes.previous(), changes.order))
 
     def roll_back_to(self, savepoint: object, error: BaseException | None = None) -> None:
         self.rolled_back.add(savepoint)

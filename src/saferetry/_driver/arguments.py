@@ -1,0 +1,47 @@
+"""Reads PyMongo's arguments for the in-memory client, which never passes them to the driver."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+from urllib.parse import parse_qsl
+
+from bson.codec_options import CodecOptions
+from pymongo import DeleteMany, DeleteOne, InsertOne, ReplaceOne, UpdateMany, UpdateOne
+from pymongo.common import validate
+
+from saferetry._driver.types import Document
+
+_REQUESTS = (DeleteMany, DeleteOne, InsertOne, ReplaceOne, UpdateMany, UpdateOne)
+
+# The field of `CodecOptions` for each of a client's options, whose names ignore case.
+_CODEC_FIELDS = {
+    "datetime_conversion": "datetime_conversion",
+    "document_class": "document_class",
+    "type_registry": "type_registry",
+    "tz_aware": "tz_aware",
+    "tzinfo": "tzinfo",
+    "unicode_decode_error_handler": "unicode_decode_error_handler",
+    "uuidrepresentation": "uuid_representation",
+}
+
+
+def codec_from(query: str, keywords: Mapping[str, object]) -> CodecOptions[Any]:
+    """Return the codec options of a client with these keywords, and this query in its URI."""
+    fields = {
+        _CODEC_FIELDS[name.lower()]: validate(name, value)[1]
+        for name, value in (*parse_qsl(query.replace(";", "&")), *keywords.items())
+        if name.lower() in _CODEC_FIELDS and value is not None
+    }
+    return CodecOptions(**fields)
+
+
+def documents_in(argument: object) -> Iterator[Document]:
+    """Yield the documents, filters, updates and stages in an argument of a collection's method."""
+    if isinstance(argument, Mapping):
+        yield argument
+    elif isinstance(argument, list | tuple):
+        for item in argument:
+            yield from documents_in(item)
+    elif isinstance(argument, _REQUESTS):
+        yield from documents_in([getattr(argument, part, None) for part in ("_filter", "_doc")])
