@@ -24,6 +24,8 @@ def spans() -> Iterator[InMemorySpanExporter]:
     spans = InMemorySpanExporter()
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(spans))
+    # The instrumentor is a singleton, whose listener would keep the first test's provider.
+    PymongoInstrumentor()._commandtracer_instance = None
     PymongoInstrumentor().instrument(tracer_provider=provider)
     yield spans
     PymongoInstrumentor().uninstrument()

@@ -77,6 +77,7 @@ async def test_an_unexpected_error_of_the_backlogs_gauges_is_logged_and_the_run_
         await until(lambda: caplog.text.count("the gauges are not updated: AttributeError") > 1)
         outbox.delete_many({})
         await until(lambda: registry.get_sample_value(*gauge) == 0)
+    assert 'report.py", line' in caplog.text
 
 
 async def test_a_failed_call_ends_its_span_with_the_error_and_is_kept(service, finished_spans):

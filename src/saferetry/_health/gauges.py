@@ -13,7 +13,7 @@ from pymongo import IndexModel
 from pymongo.errors import PyMongoError
 
 from saferetry._base import clock
-from saferetry._base.error_codes import error_name
+from saferetry._base.error_details import exc_info_of, format_for_log
 from saferetry._consumer.offsets import letter_state
 from saferetry._health.model import AppReport, Release, WaitingLetters
 from saferetry._health.problems import STORED_KINDS, problems_in
@@ -152,7 +152,12 @@ class Sampler:
         except Exception as exc:  # noqa: BLE001 - a gauge must not end the run
             _samples.pop(source, None)  # an old sample would look healthy
             if not isinstance(exc, PyMongoError | StoppedError):  # the workers report outages
-                _log.warning("%s: the gauges are not updated: %s", self._store.app, error_name(exc))
+                _log.warning(
+                    "%s: the gauges are not updated: %s",
+                    self._store.app,
+                    format_for_log(exc, is_handlers=False),
+                    exc_info=exc_info_of(exc),
+                )
 
     def _sample_backlog(self) -> _Sample:
         app = self._store.app

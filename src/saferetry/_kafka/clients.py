@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import traceback
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ from confluent_kafka.admin import AdminClient
 # of the sending thread, which is not the handler's, and raise in `poll` for a malformed header.
 from confluent_kafka.cimpl import Consumer, Producer
 
+from saferetry._base.tracebacks import handlers_frames
 from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.errors import NO_TOKEN, TokenUnavailableError, is_transient_kafka_error
 from saferetry._kafka.logs import librdkafka_log
@@ -282,9 +284,22 @@ def with_callback(
     def call_both(*arguments: object) -> None:
         callback(*arguments)
         if user_callback is not None:
-            user_callback(*arguments)
+            try:
+                user_callback(*arguments)
+            except Exception as exc:
+                _note_frames(exc, name)
+                raise
 
     return {**settings, name: call_both}
+
+
+def _note_frames(exc: Exception, callback_name: str) -> None:
+    """Keep a callback's frames in a note, because confluent-kafka raises its error without them."""
+    frames = "".join(traceback.format_tb(handlers_frames(exc))).rstrip()
+    heading = f"saferetry: {callback_name} has raised this error at"
+    if not any(note.startswith(heading) for note in getattr(exc, "__notes__", ())):
+        with suppress(AttributeError):  # a frozen dataclass takes no note
+            exc.add_note(f"{heading}\n{frames}")
 
 
 def _waits_too_long(settings: _Settings) -> bool:

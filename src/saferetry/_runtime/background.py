@@ -7,6 +7,7 @@ from typing import TypeVar
 from saferetry import events
 from saferetry._base.deadline import Deadline
 from saferetry._base.steps import Steps
+from saferetry._runtime.tracing import untraced
 
 T = TypeVar("T")
 
@@ -14,6 +15,6 @@ _BACKGROUND_TIMEOUT = 30.0  # seconds
 
 
 def in_background(steps: Steps[T], timeout: float = _BACKGROUND_TIMEOUT) -> Steps[T]:
-    """Run a loop's own operations, which need a deadline and are not the application's events."""
-    with Deadline(timeout), events.suppressed():
+    """Run a loop's own operations, with a deadline and without events or traces."""
+    with Deadline(timeout), events.suppressed(), untraced():
         return (yield from steps)

@@ -15,6 +15,7 @@ from pymongo.errors import PyMongoError
 from saferetry._base import backoff, clock
 from saferetry._base.deadline import Deadline
 from saferetry._base.error_codes import Code, code_of, error_name
+from saferetry._base.error_details import exc_info_of, format_for_log
 from saferetry._base.logins import Rejections, add_failure, refusal_in, rejection_in
 from saferetry._base.steps import Steps
 from saferetry._driver.types import AnySession
@@ -35,6 +36,7 @@ from saferetry._outbox.store import OutboxStore
 from saferetry._runtime.blocking import StepRunner
 from saferetry._runtime.retrying import StoppedError
 from saferetry._runtime.status import StatusReporter
+from saferetry._runtime.tracing import untraced
 from saferetry.errors import ConfigurationError
 
 T = TypeVar("T")
@@ -183,12 +185,20 @@ class Relay:
         describe = refusal_in if self._store.has_messages else rejection_in
         self.rejections = add_failure(self.rejections, exc, describe)
         if self._store.has_messages:
-            reason = _describe(exc)
-            _log.warning("%s: the relay starts over after %s", self._store.app, reason)
-            self._report(reporter, reason)
+            cause = _unwrap(exc)
+            self._log_failure(cause)
+            self._report(reporter, _describe(cause))
         elif code_of(exc) == Code.UNAUTHORIZED:
             return backoff.UNAUTHORIZED_RELAY.after()
         return backoff.RELAY.after()
+
+    def _log_failure(self, exc: BaseException) -> None:
+        message = "%s: the relay starts over after %s"
+        if isinstance(exc, KafkaException | PyMongoError | TokenUnavailableError):
+            _log.warning(message, self._store.app, _describe(exc))
+        else:  # a bug, for example in the user's `error_cb`, which only its frames can locate
+            report = format_for_log(exc, is_handlers=False)
+            _log.warning(message, self._store.app, report, exc_info=exc_info_of(exc))
 
     def _report(self, reporter: StatusReporter, reason: str) -> None:
         # After a rejected login or certificate, the request itself has only timed out.
@@ -232,7 +242,7 @@ def _settle_briefly(proof: Proof) -> None:
 
 
 def _within(seconds: float, steps: Steps[T]) -> Steps[T]:
-    with Deadline(seconds):
+    with Deadline(seconds), untraced():
         return (yield from steps)
 
 
@@ -240,10 +250,15 @@ def _end(session: AnySession) -> Steps[None]:
     yield session.end_session
 
 
+def _unwrap(exc: BaseException) -> BaseException:
+    """Return the error behind a `SystemError` of confluent-kafka, or else the error itself."""
+    if isinstance(exc, SystemError) and exc.__cause__ is not None:
+        return exc.__cause__
+    return exc
+
+
 def _describe(exc: BaseException) -> str:
     """Name an error without the text of MongoDB's, which may quote a document."""
-    if isinstance(exc, SystemError) and exc.__cause__ is not None:
-        exc = exc.__cause__
     if isinstance(exc, KafkaException):
         return f"{exc.args[0].name()} ({exc.args[0].str()})"
     if isinstance(exc, TokenUnavailableError):
