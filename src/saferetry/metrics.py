@@ -83,6 +83,8 @@ _GAUGES = (
 def to_prometheus(registry: CollectorRegistry | None = None) -> None:
     """Export events with prometheus-client. Call it once; it needs the extra `prometheus`.
 
+    For a server with several processes, see "Metrics under Gunicorn" in the manual.
+
     Args:
         registry: by default the global one.
 
@@ -176,8 +178,9 @@ def trace_messages(tracer_provider: TracerProvider | None = None) -> None:
     """Record an OpenTelemetry span for each attempt at a Kafka message; it needs the extra `otel`.
 
     The span continues the trace in the message's headers, is current while the handler runs, and
-    ends with the transaction. Published messages and after-commit calls carry the trace on.
-    A batch handler runs in a further span, which links to those of its messages.
+    ends with the transaction. Published messages and after-commit calls carry the trace and its
+    baggage on. A call with several messages runs in a further span, which links to theirs and has
+    no baggage.
 
     Args:
         tracer_provider: by default the global one.
