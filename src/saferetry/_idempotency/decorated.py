@@ -88,12 +88,22 @@ class DecoratedFunction(_FunctionWrapper):  # type: ignore[misc]  # untyped base
 
     def __init__(self, wrapped: Any, wrapper: Callable[..., Any]) -> None:
         super().__init__(wrapped, wrapper)
-        # Release 0.1's decorator may stand above `@classmethod`.
-        is_class_method = isinstance(wrapped, classmethod)
-        function = DecoratedFunction(wrapped.__func__, wrapper) if is_class_method else self
-        # The `__func__` of its methods. As a method of `object`, it takes any first argument for
-        # `self`. It is kept here because signals hold it weakly, and compare it by identity.
-        self._self_unbound: object = function.__get__(None, object)
+        self._self_cache: dict[str, object] = {}  # `setdefault` gives all threads one value
+
+    @property
+    def _self_unbound(self) -> object:
+        """The `__func__` of its methods, which takes any first argument for `self`.
+
+        It is kept because signals hold it weakly, and compare it by identity. It is made on demand
+        because it refers back to this object: that cycle would keep a local function's closure,
+        such as a view's request, alive until the garbage collector runs.
+        """
+        if not self._self_cache:
+            function = self
+            if isinstance(self.__wrapped__, classmethod):  # 0.1's decorator may stand above it
+                function = DecoratedFunction(self.__wrapped__.__func__, self._self_wrapper)
+            self._self_cache.setdefault("unbound", function.__get__(None, object))
+        return self._self_cache["unbound"]
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         """Call the handler."""
