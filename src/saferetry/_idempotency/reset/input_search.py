@@ -17,7 +17,6 @@ import io
 import itertools
 import operator
 import os
-import sys
 import threading
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import AsyncIterator, Iterable, Iterator
@@ -28,6 +27,7 @@ from logging import Logger
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
+from saferetry._base.flask_request import current_flask_request
 from saferetry._base.objects import CONTAINERS, dict_of, items_of, native_base_of, slots_of
 from saferetry._identity.messages import is_consumer
 from saferetry._values.models import is_instance
@@ -71,9 +71,7 @@ def requests_of(instance: object) -> list[object]:
     left alone, because the loop around the call may be reading it.
     """
     found = [] if instance is None else [dict_of(instance).get("request")]
-    with suppress(AttributeError):  # Flask is still being imported, or the module is another
-        if (flask := sys.modules.get("flask")) is not None and flask.has_request_context():
-            found.append(flask.request._get_current_object())
+    found.append(current_flask_request())
     return [each for each in found if each is not None]
 
 
