@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Mapping, Set
+from collections.abc import Iterable, Mapping, Set
 from decimal import Decimal
 from enum import Enum
+from types import GetSetDescriptorType
 from typing import Any
 
 from saferetry._base import clock
 from saferetry._identity.canonical import encode
+from saferetry._identity.invented_keys import fill_hashed_caches
 from saferetry._values.models import fields_of, is_instance, is_model
 from saferetry.errors import ConfigurationError
 
@@ -26,7 +28,17 @@ def item_count(value: Any) -> int:
         value = value.root
     if isinstance(value, list | tuple | deque | Set | Mapping):
         return len(value)
-    return next(iter(value.shape), 0) if hasattr(type(value), "shape") else 0
+    shape = value.shape if _is_array_class(type(value)) else None
+    return next(iter(shape), 0) if isinstance(shape, Iterable) else 0
+
+
+def _is_array_class(kind: type) -> bool:
+    """Tell an array or a table from a model whose field or lazy reference is named `shape`."""
+    shape = getattr(kind, "shape", None)
+    if shape is None:
+        return False
+    is_computed = isinstance(shape, property | GetSetDescriptorType)
+    return hasattr(kind, "ndim") or (is_computed and hasattr(kind, "__len__"))
 
 
 def has_item_for_each(value: object, count: int) -> bool:
@@ -46,6 +58,7 @@ def digest_of_possible_total(value: object) -> str | None:
         return None
     if not (isinstance(value, int | float | Decimal) or is_model(value) or item_count(value)):
         return None
+    fill_hashed_caches(value)
     try:
         return hashlib.sha256(encode("value", value, normal=True)).hexdigest()[:16]
     except (ConfigurationError, RuntimeError):  # it holds services, or other threads are using it

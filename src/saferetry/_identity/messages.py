@@ -80,7 +80,7 @@ def _names_sending(header: object) -> bool:
 def attribute_of(value: object, name: str, default: object = None) -> Any:
     """Return an attribute that any argument may have, without changing a dict with attributes."""
     kind: type = type(value)
-    if is_attribute_dict(kind) and _lacks_keys(value, name):
+    if is_attribute_dict(kind) and _lacks_key(value, name):
         return default
     try:
         return getattr(value, name, default)
@@ -88,13 +88,23 @@ def attribute_of(value: object, name: str, default: object = None) -> Any:
         return default
 
 
-def _lacks_keys(value: Any, *names: str) -> bool:
-    """Return whether a dict with attributes would have to make up one of these."""
-    kind: type = type(value)
-    return is_attribute_dict(kind) and not all(
-        has_key(value, name) or inspect.getattr_static(value, name, _MISSING) is not _MISSING
-        for name in names
-    )
+def _lacks_key(value: Any, name: str) -> bool:
+    """Return whether a dict with attributes would have to make up this one."""
+    return not has_key(value, name) and inspect.getattr_static(value, name, _MISSING) is _MISSING
+
+
+@lru_cache(maxsize=1024)
+def _undeclared_fields(kind: type) -> tuple[str, ...]:
+    """Return the fields of a message for which a class has no property or other descriptor.
+
+    An object is asked for these first. A descriptor, such as that of `post.topic`, may load a
+    document. That would happen before the transaction, so the handler would update stale data.
+    """
+    if is_library_class(kind):
+        return ()
+    # `__getattr__` may load documents too, so begin with the least likely name for a reference.
+    names = sorted(MESSAGE_FIELDS, key=lambda name: name != "offset")
+    return tuple(name for name in names if not any(name in vars(base) for base in kind.__mro__))
 
 
 def unwrap(value: object) -> Any:
@@ -119,7 +129,10 @@ def messages_in(value: object) -> list[MessageIdentity]:
 
 def is_consumer(value: object) -> bool:
     """Return whether a value is the consumer of one of these libraries."""
-    return hasattr(type(value), "subscribe") and hasattr(type(value), "assignment")
+    kind = type(value)
+    if not callable(getattr(kind, "subscribe", None)):  # a model may have fields of these names
+        return False
+    return hasattr(kind, "assignment")
 
 
 def message_of(value: Any) -> MessageIdentity | None:
@@ -132,12 +145,14 @@ def message_of(value: Any) -> MessageIdentity | None:
         topic, partition, offset = value.topic(), value.partition(), value.offset()
         key, payload, timestamp = value.key(), value.value(), value.timestamp()
     else:
-        if not _is_library_class(kind):
+        if not is_library_class(kind):
             if namespace_of(value) is not None:
                 return None  # a database or collection object has every attribute
             value = unwrap(value)
-            if _lacks_keys(value, *MESSAGE_FIELDS):
-                return None
+            kind = type(value)
+            for name in _undeclared_fields(kind):
+                if attribute_of(value, name, _MISSING) is _MISSING:
+                    return None
         try:
             members = _members_of(value)
         except (AttributeError, KeyError):
@@ -152,7 +167,8 @@ def message_of(value: Any) -> MessageIdentity | None:
 
 
 @lru_cache(maxsize=1024)
-def _is_library_class(kind: type) -> bool:
+def is_library_class(kind: type) -> bool:
+    """Return whether a class is exactly that of a client library's messages."""
     return (kind.__module__, kind.__name__) in _LIBRARY_CLASSES
 
 
@@ -199,7 +215,7 @@ class MessageSnapshot:
 
         Such messages hold nothing else that a rerun needs.
         """
-        if not (items and all(map(_is_library_class, map(type, items)))):
+        if not (items and all(map(is_library_class, map(type, items)))):
             return False
         values, keys = _read(items, "value"), _read(items, "key")
         if not SCALAR_TYPES.issuperset(map(type, values + keys)):
