@@ -14,6 +14,8 @@ from bson import SON, ObjectId
 from saferetry._driver.topology import namespace_of
 from saferetry._idempotency.reset.changes import ChangeWatch
 from saferetry._idempotency.reset.django_requests import RequestSnapshot, is_django_request
+from saferetry._idempotency.reset.envelopes import is_envelope, own_members
+from saferetry._idempotency.reset.object_states import ObjectState
 from saferetry._idempotency.reset.odm import DocumentSnapshot
 from saferetry._identity.canonical import too_deep
 from saferetry._identity.messages import (
@@ -50,8 +52,8 @@ class _PlainCopy:
 class ArgumentSnapshot:
     """The arguments as they were before the first attempt.
 
-    Dicts, lists and models are reset in place. Any other object is replaced with a copy of its
-    former self if an attempt has changed it, and otherwise stays itself.
+    Dicts, lists, models and the envelopes of messages are reset in place. Any other object is
+    replaced with a copy of its former self if an attempt has changed it, or else stays itself.
 
     Args:
         arguments: the call's arguments, by parameter name.
@@ -84,6 +86,9 @@ class ArgumentSnapshot:
         self._messages = MessageSnapshot()
         # The function that replaces a message's key or value, with a copy of the original.
         self._payloads: list[tuple[Callable[[object], None], object]] = []
+        # The state of each envelope, and the saved form of their members, both by `id`.
+        self._envelopes: dict[int, ObjectState] = {}
+        self._enclosed: dict[int, object] = {}
         self._requests: list[RequestSnapshot] = []
         self._given = dict(arguments)
         self._arguments = {}
@@ -96,7 +101,7 @@ class ArgumentSnapshot:
     @property
     def restores_in_place(self) -> bool:
         """Whether `restore` affects any object of the caller's."""
-        return bool(self._containers or self.odm.documents)
+        return bool(self._containers or self.odm.documents or self._envelopes)
 
     @property
     def uncopied(self) -> Collection[object]:
@@ -125,6 +130,8 @@ class ArgumentSnapshot:
         in_place = {address: container for address, (container, _) in self._containers.items()}
         self._copier = self._originals.for_its_copies(in_place | self.odm.documents)
         self.odm.restore()
+        for state in self._envelopes.values():
+            state.restore(self._fresh_member)
         self._messages.restore()
         for replace, saved in self._payloads:
             replace(self._fresh(saved))
@@ -168,9 +175,25 @@ class ArgumentSnapshot:
         self.odm.search(value)
         if is_django_request(value):
             self._requests.append(RequestSnapshot(value))
-        if self._save_payloads(value):
-            return self._copy(value)
-        return _PlainCopy(self._copier.deep_copy(value))
+        if not self._save_payloads(value):
+            return _PlainCopy(self._copier.deep_copy(value))
+        saved = self._copy(value)
+        if saved is value and id(value) not in self.odm.documents and is_envelope(value):
+            self._save_envelope(value)
+        return saved
+
+    def _save_envelope(self, envelope: object) -> None:
+        """Save the fields that a user's object has besides its message, each like an argument."""
+        if id(envelope) in self._envelopes:
+            return
+        state = self._envelopes[id(envelope)] = ObjectState.of(envelope)
+        for member in own_members(envelope, state):
+            # Unlike a payload, a model here may be a service that other calls are using.
+            save = self._save if is_model(member) else self._save_payload
+            self._enclosed[id(member)] = save(member)
+
+    def _fresh_member(self, member: object) -> object:
+        return self._fresh(self._enclosed[id(member)]) if id(member) in self._enclosed else member
 
     def _save_items(self, container: _Container) -> None:
         saved: Any

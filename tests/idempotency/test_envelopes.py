@@ -1,0 +1,83 @@
+"""A user's object that counts as a Kafka message has its other fields reset for a rerun."""
+
+import contextvars
+import threading
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+
+import pytest
+
+from saferetry.testing import make_message
+from tests.support.driving import done
+
+
+@dataclass(kw_only=True, slots=True)
+class Bill:
+    total: int = 100
+    lines: list = field(default_factory=lambda: ["book"])
+    customer: SimpleNamespace = field(default_factory=lambda: SimpleNamespace(points=0))
+    lock: object = field(default_factory=threading.Lock)
+    receipt: str = ""
+
+
+@dataclass(slots=True)
+class Delivery(Bill):
+    raw_message: object
+
+
+@dataclass
+class Event(Bill):
+    topic: str = "orders"
+    partition: int = 0
+    offset: int = 7
+    key: str = "k"
+    value: dict = field(default_factory=dict)
+    timestamp: int = 1
+
+
+@pytest.mark.parametrize(
+    ("create", "same"),
+    [
+        pytest.param(lambda: Delivery(make_message({})), None, id="message"),
+        pytest.param(lambda: Delivery([make_message({})]), (), id="batch"),
+        pytest.param(lambda: Delivery(["Subject: order"]), (), id="lines of an email"),
+        pytest.param(Event, None, id="six fields"),
+    ],
+)
+async def test_a_change_is_applied_once_after_a_conflict(service, create, same):
+    @service.once(same=same)
+    async def add_postage(key, bill):
+        bill.total += 5
+        bill.lines.append("postage")
+        bill.customer.points += 1
+        await done(service.db.c.find_one())
+        if service.runs == 1:
+            contextvars.Context().run(service.plain_db.c.update_one, {}, {"$inc": {"total": 1}})
+        await done(service.db.c.update_one({}, {"$set": {"total": bill.total}}))
+        bill.receipt = "r-1"
+
+    service.plain_db.c.insert_one({"total": 0})
+    bill = create()
+    for _ in range(2):
+        await done(add_postage("k", bill))
+    assert service.runs == 2
+    assert service.stored("total") == [105]
+    assert (bill.lines, bill.customer.points, bill.receipt) == (["book", "postage"], 1, "r-1")
+
+
+async def test_a_callback_still_reaches_its_own_object(service):
+    class Watchdog:
+        beats = 0
+
+        def beat(self):
+            self.beats += 1
+
+    @service.once(retry_on=TimeoutError)
+    async def handle(key, delivery):
+        delivery.beat()
+        if service.runs == 1:
+            raise TimeoutError
+
+    watchdog = Watchdog()
+    await done(handle("k", SimpleNamespace(raw_message=make_message({}), beat=watchdog.beat)))
+    assert watchdog.beats == 2
