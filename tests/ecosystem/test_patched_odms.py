@@ -71,6 +71,7 @@ def test_a_document_with_a_mocked_collection_needs_no_connection():
 def test_a_patched_method_can_be_pickled_copied_and_held_weakly(model, name):
     pet = EnginePet() if model is EnginePet else BeaniePet.model_construct(kind="cat")
     method = getattr(pet, name)
-    assert pickle.loads(pickle.dumps(method)).__func__ is getattr(model, name)
+    unpickled = pickle.loads(pickle.dumps(method))  # noqa: S301 - its own data
+    assert unpickled.__func__ is getattr(model, name)
     assert copy.copy(method) == weakref.WeakMethod(method)() == method
     assert inspect.iscoroutinefunction(method) == (model is BeaniePet)
