@@ -1,6 +1,7 @@
-"""pytest fixtures for an in-memory client and for a throwaway replica set.
+"""pytest fixtures for an in-memory client and a throwaway replica set, and `--saferetry-rerun`.
 
-pytest does not load them by itself. Add this to your top-level `conftest.py`:
+pytest does not load them by itself. Pass `-p saferetry.pytest_plugin`, or add this to your
+top-level `conftest.py`:
 
     pytest_plugins = ["saferetry.pytest_plugin"]
 """
@@ -20,6 +21,23 @@ if TYPE_CHECKING:
     from saferetry.testing import AsyncMockClient, MockClient
 
 __all__ = ["async_mock_client", "mock_client", "replica_set_client", "replica_set_uri"]
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add `--saferetry-rerun`."""
+    parser.getgroup("saferetry").addoption(
+        "--saferetry-rerun",
+        action="store_true",
+        help="roll back each handler call that writes and run it again, as after a write conflict",
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Force the reruns if the option is given."""
+    if config.getoption("--saferetry-rerun", default=False):
+        from saferetry._rerun.plugin import RerunPlugin  # noqa: PLC0415 - only for the option
+
+        config.pluginmanager.register(RerunPlugin(config), "saferetry-rerun")
 
 
 @pytest.fixture

@@ -26,11 +26,13 @@ from saferetry._idempotency.model import (
     Committed,
     CompletionStore,
     Failed,
+    ForcedRerun,
     Outcome,
     Retry,
     Unavailable,
     UnitOfWork,
 )
+from saferetry._idempotency.observers import observers
 from saferetry._idempotency.recording import has_done_work, record_without_work
 from saferetry._idempotency.reset import odm_saves
 from saferetry._idempotency.reset.odm import capture, restorable_in
@@ -90,6 +92,12 @@ class Attempt:
 
     def run(self) -> Steps[Outcome]:
         """Run the work and end its transaction. A place in a queue is kept only for a rerun."""
+        steps = self._run_and_release()
+        for observer in observers:
+            steps = observer.around_attempt(self._work, self._transaction, steps)
+        return steps
+
+    def _run_and_release(self) -> Steps[Outcome]:
         transaction = self._transaction
         odm_saves.begin_attempt(transaction, capture)
         if (listed := open_transactions.get()) is not None:
@@ -128,6 +136,7 @@ class Attempt:
             loses_writes = isinstance(exc, SystemExit) and self._has_uncommitted_writes()
             yield partial(run_shielded, transaction.abort())
             if loses_writes:  # Python prints no traceback, and the exit status may be 0
+                self._on_undone_writes(exc)
                 _log.warning(
                     "%s: ended by sys.exit; its writes were rolled back. To keep them, return "
                     "from the handler and exit after the call",
@@ -136,6 +145,8 @@ class Attempt:
             raise
         if isinstance(outcome, Failed):
             self.failed_after_writing = has_done_work(transaction, self._work.identity.digest, None)
+            if self.failed_after_writing:
+                self._on_undone_writes(outcome.error)
         if not transaction.has_ended:
             succeeded = isinstance(outcome, Committed)
             yield partial(run_shielded, transaction.abort(succeeded=succeeded))
@@ -151,6 +162,11 @@ class Attempt:
         if transaction.lifecycle.state in (State.COMMITTING, State.COMMITTED):
             return False
         return has_done_work(transaction, self._work.identity.digest, None)
+
+    def _on_undone_writes(self, error: BaseException) -> None:
+        work = self._work
+        for observer in observers:
+            observer.on_undone_writes(work, self._transaction, work.identity.digest, error)
 
     def _run_work(self) -> Steps[Outcome]:
         transaction = self._transaction
@@ -181,6 +197,8 @@ class Attempt:
             # Such an outage is that of another cluster's client.
             is_outage = isinstance(raised, ConnectionFailure) or is_dns_outage(raised)
             return Retry(raised) if is_outage else Failed(raised)
+        if observers and any(each.wants_rerun(transaction) for each in observers):
+            return ForcedRerun(SafeRetryError("--saferetry-rerun has rolled the attempt back"))
         try:
             return (yield from self._save_and_commit(result))
         except UnusableValueError as exc:

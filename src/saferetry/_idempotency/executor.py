@@ -36,6 +36,7 @@ from saferetry._idempotency.model import (
     Committed,
     Failed,
     Failure,
+    ForcedRerun,
     Outcome,
     Retry,
     Unavailable,
@@ -137,6 +138,10 @@ class Executor:
             if isinstance(outcome, Committed):
                 self._emit("done")
                 return outcome.result
+            if isinstance(outcome, ForcedRerun):
+                self._attempts -= 1
+                needs_backoff = False
+                continue
             # A first attempt gets a second one even if it was slow enough to use up the budget.
             needs_backoff = isinstance(outcome, Retry) and self._may_retry(
                 outcome.error, needs_budget=self._attempts > 1

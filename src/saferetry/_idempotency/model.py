@@ -100,6 +100,11 @@ class Retry:
 
 
 @dataclass(frozen=True, slots=True)
+class ForcedRerun(Retry):
+    """A test has rolled the attempt back. Repeat it at once, uncounted and without an event."""
+
+
+@dataclass(frozen=True, slots=True)
 class Unavailable:
     """The infrastructure has failed, and another attempt now would not help.
 

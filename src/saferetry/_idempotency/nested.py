@@ -25,6 +25,7 @@ from saferetry._driver.binding import run_outside_transaction
 from saferetry._driver.types import AnyClient
 from saferetry._idempotency.invocation import Invocation
 from saferetry._idempotency.model import AlreadyCompletedError, Failed
+from saferetry._idempotency.observers import observers
 from saferetry._idempotency.recording import (
     as_bookkeeping,
     has_done_work,
@@ -149,7 +150,10 @@ def _call(invocation: Invocation, transaction: Transaction, savepoint: object) -
     """
     try:
         return (yield invocation.call)
-    except Exception:
+    except Exception as exc:
+        if observers and has_done_work(transaction, savepoint, None):
+            for observer in observers:
+                observer.on_undone_writes(invocation, transaction, savepoint, exc)
         if transaction.write_count(savepoint):
             yield from transaction.confirm_reads()
             transaction.lifecycle.interrupt_if_doomed()

@@ -24,10 +24,10 @@ class CallObserver:
         """Return the steps to run in place of an attempt's own."""
         return steps
 
-    def on_write(self, client: AnyClient, namespaces: set[str]) -> None:
+    def on_write(self, client: AnyClient, namespaces: set[str], /) -> None:
         """Run before a write of any client, in a handler or not."""
 
-    def on_read(self, client: AnyClient, namespace: str, query: object) -> None:
+    def on_read(self, client: AnyClient, namespace: str, query: object, /) -> None:
         """Run before a read of any client. `query` is the filter of a `find`, or else None."""
 
     def on_undone_writes(

@@ -6,7 +6,7 @@ docs/contributing/stored-formats.md#idempotency-records describes their fields.
 from __future__ import annotations
 
 import datetime as dt
-from typing import Any, Protocol
+from typing import Any
 
 import bson
 from pymongo.errors import BulkWriteError, DuplicateKeyError, OperationFailure
@@ -28,6 +28,7 @@ from saferetry._driver.types import (
     in_session,
 )
 from saferetry._idempotency.model import AlreadyCompletedError, CompletionStore
+from saferetry._idempotency.observers import observers
 from saferetry._idempotency.setup import Setup
 from saferetry._identity.batch import BatchIdentity
 from saferetry._identity.call import DELIVERY_FIELD, DETAILS_FIELD, CallIdentity
@@ -44,19 +45,6 @@ CREATED_FIELD = "created"
 _OVERFLOW = 15  # the server's code for a document that is nested too deeply
 
 _TYPED_FIELD = "result_v2"
-
-
-class StoreObserver(Protocol):
-    """Watches the calls of every app in the process, as `deliver_twice` does."""
-
-    def before_prepare(self, client: AnyClient) -> Steps[None]:
-        """Run before a call's first access to the store, outside its transaction."""
-
-    def before_save(self, identity: CallIdentity, session: AnySession) -> None:
-        """Run before a record is inserted. An exception prevents the commit."""
-
-
-observers: list[StoreObserver] = []
 
 
 class RecordStore(CompletionStore):

@@ -9,7 +9,7 @@ write.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from weakref import WeakKeyDictionary
 
@@ -20,14 +20,11 @@ from saferetry._base.error_codes import Code
 from saferetry._driver.binding import current_transaction
 from saferetry._driver.held_writes import WriteBuffer
 from saferetry._driver.operation import Operation
-from saferetry._driver.outside import left_transactions, targets_of, watch_outside_writes
+from saferetry._driver.outside import left_transactions, watch_outside_writes
 from saferetry._transaction.base import Transaction
 from saferetry._transaction.watchdog import Watchdog, start_thread
 
 _PATIENCE = 2.0  # seconds for which a write may take before it counts as blocked
-
-# Called with the namespaces of each write in a block. `deliver_twice` expects those to change.
-write_observers: list[Callable[[set[str]], None]] = []
 
 # When a write outside each transaction first had a conflict, since it last made way.
 _first_conflicts = WeakKeyDictionary[Transaction, float]()
@@ -85,8 +82,6 @@ def _install_watch() -> None:
 
 @contextmanager
 def _watch(write: Operation) -> Iterator[None]:
-    for observer in tuple(write_observers):
-        observer(targets_of(write))
     transactions = running_left_transactions()
     on_slow = functools.partial(_make_way, write, transactions)
     try:

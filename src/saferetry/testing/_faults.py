@@ -18,14 +18,16 @@ from saferetry._driver.backend import is_async
 from saferetry._driver.binding import transaction_of
 from saferetry._driver.hooks import intercept_replies
 from saferetry._driver.operation import WRITE_COMMANDS
+from saferetry._driver.outside import left_transactions
 from saferetry._driver.types import AnyClient, AnySession, Document
+from saferetry._idempotency.observers import CallObserver
 from saferetry._idempotency.reset.arguments import copy_if_possible
 from saferetry._idempotency.reset.input_search import requests_of
 from saferetry._idempotency.reset.inputs import Inputs
-from saferetry._idempotency.store import StoreObserver, observers
 from saferetry._identity.call import CallIdentity
+from saferetry._rerun.watching import count_writes, watching
 from saferetry._transaction.base import Transaction
-from saferetry._transaction.outside import running_left_transactions, write_observers
+from saferetry._transaction.outside import running_left_transactions
 from saferetry.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -103,7 +105,7 @@ def deliver_twice(handler: Callable[..., Any], *args: Any, **kwargs: Any) -> Any
     observer = _Observer()
     first = None
     try:
-        with observer.installed(), suppress(_Crash):
+        with watching(observer), suppress(_Crash):
             first = deliver()
     except BaseException:
         inputs.release()
@@ -116,7 +118,7 @@ class _Crash(BaseException):
     """The simulated end of the process, which `except Exception` does not catch."""
 
 
-class _Observer(StoreObserver):
+class _Observer(CallObserver):
     """Watches idempotent calls, and makes the first one crash before its commit.
 
     Attributes:
@@ -132,15 +134,9 @@ class _Observer(StoreObserver):
         self.write_counts: list[int] = []
         self.exempt: set[str] = set()
 
-    @contextmanager
-    def installed(self) -> Iterator[None]:
-        observers.append(self)
-        write_observers.append(self.exempt.update)
-        try:
-            yield
-        finally:
-            write_observers.remove(self.exempt.update)
-            observers.remove(self)
+    def on_write(self, _client: AnyClient, namespaces: set[str], /) -> None:
+        if left_transactions.get():
+            self.exempt |= namespaces
 
     def before_prepare(self, client: AnyClient) -> Steps[None]:
         if self.client is None:
@@ -152,9 +148,7 @@ class _Observer(StoreObserver):
             return  # a call of its own, which the handler makes in `outside_transaction`
         transaction = transaction_of(session)
         if isinstance(transaction, Transaction) and not transaction.nested_calls:
-            scope = identity.digest
-            count = transaction.write_count(scope) + transaction.staged.count(scope)
-            self.write_counts.append(count)
+            self.write_counts.append(count_writes(transaction, identity.digest))
             if len(self.write_counts) == 1:
                 raise _Crash
 
@@ -163,7 +157,7 @@ def _redeliver(
     observer: _Observer, name: str, first: object, deliver: Callable[[], Any], inputs: Inputs
 ) -> Steps[Any]:
     """Await the first delivery if it is async, make the other two, and compare their effects."""
-    with observer.installed(), ExitStack() as cleanup:
+    with watching(observer), ExitStack() as cleanup:
         cleanup.callback(inputs.release)
         with suppress(_Crash):
             yield lambda: first

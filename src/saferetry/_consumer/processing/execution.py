@@ -18,11 +18,13 @@ from saferetry._driver.types import AnyClient
 from saferetry._idempotency.attempt import Attempt, DivergingReplays
 from saferetry._idempotency.confirmation import Confirmation, needs_confirmation
 from saferetry._idempotency.crowding import note_batch
+from saferetry._idempotency.handler import Handler
 from saferetry._idempotency.model import (
     Committed,
     CompletionStore,
     Failed,
     Failure,
+    ForcedRerun,
     Outcome,
     Retry,
 )
@@ -151,7 +153,7 @@ class BatchExecutor:
             deliveries = [Delivery(messages, messages)]
         else:
             deliveries = [Delivery(message, [message]) for message in messages]
-        return self._new_batch(self.topic.handler.function, deliveries)
+        return self._new_batch(self.topic.handler.function, deliveries, self.topic.handler)
 
     def failure_batch(
         self,
@@ -222,6 +224,9 @@ class BatchExecutor:
             if isinstance(outcome, Committed):
                 self.emit("done")
                 return outcome
+            if isinstance(outcome, ForcedRerun):
+                batch.prepare_forced_rerun()
+                continue
 
             if isinstance(outcome, Failed) and self._budget.is_cancelled:
                 outcome = Retry(outcome.error)  # it may have failed only for being cut short
@@ -244,9 +249,12 @@ class BatchExecutor:
             if len(batch.deliveries) > 1 or not self._may_rerun(outcome.error, first_failed_at):
                 return outcome
             self.emit("again", outcome.error)
-            contention = self._budget.contention
-            if not contention.take_head_start():
-                clock.sleep(contention.pause_before_rerun(outcome.error, batch.attempts).seconds)
+            self._back_off(outcome.error, batch.attempts)
+
+    def _back_off(self, error: BaseException, attempts: int) -> None:
+        contention = self._budget.contention
+        if not contention.take_head_start():
+            clock.sleep(contention.pause_before_rerun(error, attempts).seconds)
 
     def cancel(self) -> None:
         """Let the attempt in flight finish unless it has to wait, but not rerun. Thread-safe."""
@@ -274,11 +282,14 @@ class BatchExecutor:
         events.emit(kind, app=self.app, handler=self.topic.handler.name, seconds=seconds, exc=exc)
 
     def _new_batch(
-        self, function: Callable[..., object], deliveries: Sequence[Delivery]
+        self,
+        function: Callable[..., object],
+        deliveries: Sequence[Delivery],
+        handler: Handler | None = None,
     ) -> MessageBatch:
         key = origin_of(deliveries[0].messages[0])
         identity = CallIdentity(self.app, self.topic.handler.name, key)
-        return MessageBatch(identity, self.client, function, deliveries)
+        return MessageBatch(identity, self.client, function, deliveries, handler)
 
     def _attempt(self, batch: MessageBatch, store: CompletionStore) -> Outcome:
         if self._buffered is not None and not isinstance(batch.deliveries[0].argument, Failure):

@@ -1,0 +1,42 @@
+"""What the forced reruns have shown."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, fields
+from typing import NamedTuple
+
+
+class Write(NamedTuple):
+    """A line of the application, and the collection that it writes to."""
+
+    line: str
+    target: str
+
+    def __str__(self) -> str:
+        return f"{self.line}: write to {self.target}"
+
+
+@dataclass(slots=True)
+class Findings:
+    """The findings of a test, or of a run. They are plain data, which pytest-xdist can pass on.
+
+    Attributes:
+        reruns: the handler's first line and name, for each call that was made to run again.
+        unchecked: the name, for each of those calls that overlapped with other writers.
+        breaches: the messages that fail the test.
+        rollbacks: pairs of an exception and a write that it has rolled back.
+        tasks: pairs of a place that has queued a Celery task, and its handler.
+        searches: the same for each search in a collection that the handler had written to.
+    """
+
+    reruns: list[tuple[str, str]] = field(default_factory=list)
+    unchecked: list[str] = field(default_factory=list)
+    breaches: list[str] = field(default_factory=list)
+    rollbacks: list[tuple[str, str]] = field(default_factory=list)
+    tasks: list[tuple[str, str]] = field(default_factory=list)
+    searches: list[tuple[str, str]] = field(default_factory=list)
+
+    def extend(self, other: Findings) -> None:
+        """Add other findings to these."""
+        for each in fields(self):
+            getattr(self, each.name).extend(getattr(other, each.name))

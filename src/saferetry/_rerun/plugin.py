@@ -1,0 +1,71 @@
+"""Puts the findings into pytest's reports, which pytest-xdist passes on to its main process."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Generator
+from dataclasses import asdict
+
+import pytest
+
+from saferetry._rerun.findings import Findings
+from saferetry._rerun.report import ran_twice, summary
+from saferetry._rerun.rerunner import Rerunner
+
+_TITLE = "saferetry rerun"
+_ATTRIBUTE = "saferetry_findings"  # of a report
+
+
+class RerunPlugin:
+    """Fails the tests in which a handler breaks a rule, and prints a summary."""
+
+    def __init__(self, config: pytest.Config) -> None:
+        self._folder = config.invocation_params.dir
+        self._rerunner = Rerunner()
+        self._all_findings = Findings()
+        self._reruns_in_test: set[tuple[str, str]] = set()
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtestloop(self) -> Generator[None, object, object]:
+        """Force reruns in all tests and fixtures."""
+        with self._rerunner.installed():
+            return (yield)
+
+    @pytest.hookimpl(wrapper=True, tryfirst=True)  # outermost, so that it sees the final outcome
+    def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+        """Add the findings to the report of a test's setup, call or teardown."""
+        report = yield
+        if report.when == "setup":
+            self._reruns_in_test.clear()
+            if report.passed:
+                return report  # what the fixtures have shown counts for the test itself
+        findings = self._rerunner.take_findings()
+        setattr(report, _ATTRIBUTE, asdict(findings))
+        self._reruns_in_test.update(findings.reruns)
+        breaches = "\n\n".join(dict.fromkeys(findings.breaches))
+        if report.failed and (breaches or self._reruns_in_test):
+            self._explain(report, breaches or ran_twice(self._reruns_in_test))
+        elif report.passed and breaches and not hasattr(report, "wasxfail"):
+            report.outcome = "failed"
+            report.longrepr = self._with_short_paths(breaches)
+        return report
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        """Collect the findings, also those of other processes."""
+        self._all_findings.extend(Findings(**getattr(report, _ATTRIBUTE, {})))
+
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
+        """Print how many calls ran twice, and the places to review."""
+        terminalreporter.section(_TITLE)
+        terminalreporter.line(self._with_short_paths(summary(self._all_findings)))
+
+    def _explain(self, report: pytest.TestReport, text: str) -> None:
+        text = self._with_short_paths(text)
+        # A section of the traceback, unlike one of the report, shows with `--show-capture=no`.
+        if add_section := getattr(report.longrepr, "addsection", None):
+            add_section(_TITLE, text)
+        else:
+            report.sections.append((_TITLE, text))
+
+    def _with_short_paths(self, text: str) -> str:
+        return text.replace(f"  {self._folder}{os.sep}", "  ")
