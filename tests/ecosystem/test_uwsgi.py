@@ -23,7 +23,7 @@ ORDERS = 40  # a multiple of the number of threads
 
 
 @contextmanager
-def running_shop(uri: str, threads: int) -> Iterator[int]:
+def running_shop(uri: str, threads: int, folder: Path) -> Iterator[int]:
     """Start uWSGI with this many threads in each worker, and yield its port."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
@@ -32,6 +32,7 @@ def running_shop(uri: str, threads: int) -> Iterator[int]:
         command += [f"--http-socket=fd://{listener.fileno()}", "--disable-logging"]
         server = subprocess.Popen(
             command,
+            cwd=folder,
             env={**os.environ, "SHOP_URI": uri, "SHOP_THREADS": str(WORKERS * threads)},
             stdin=subprocess.DEVNULL,
             pass_fds=[listener.fileno()],
@@ -53,12 +54,19 @@ def post_order(port: int, view: str, number: int) -> int:
 
 @pytest.mark.parametrize("threads", [1, 2])
 @pytest.mark.parametrize("view", ["plain", "handler"])
-def test_workers_store_every_order(mongod, admin, database_name, view, threads):
+def test_workers_store_every_order_and_share_no_session(
+    mongod, admin, database_name, tmp_path, view, threads
+):
     uri = f"mongodb://127.0.0.1:{mongod.port}/{database_name}?replicaSet=rs0"
-    with ThreadPoolExecutor(WORKERS * threads) as customers, running_shop(uri, threads) as port:
+    with (
+        ThreadPoolExecutor(WORKERS * threads) as customers,
+        running_shop(uri, threads, tmp_path) as port,
+    ):
         statuses = set(customers.map(partial(post_order, port, view), range(ORDERS)))
 
     orders = admin[database_name].orders
     assert statuses == {HTTPStatus.CREATED}
     assert orders.count_documents({}) == ORDERS
     assert len(orders.distinct("worker")) == WORKERS
+    sessions = [file.stem for file in tmp_path.iterdir()]
+    assert len(sessions) == len(set(sessions)) > WORKERS

@@ -4,10 +4,28 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+from pathlib import Path
+
+from pymongo.monitoring import CommandListener
 
 from saferetry import App, MongoClient
 
-client = MongoClient(os.environ["SHOP_URI"], socketTimeoutMS=60_000)
+
+class SessionLog(CommandListener):
+    """Creates a file named `SESSION.PROCESS` in the working directory for each session's user."""
+
+    def started(self, event):
+        if session := event.command.get("lsid"):
+            Path(f"{session['id'].hex()}.{os.getpid()}").touch()
+
+    def succeeded(self, event):
+        pass
+
+    def failed(self, event):
+        pass
+
+
+client = MongoClient(os.environ["SHOP_URI"], socketTimeoutMS=60_000, event_listeners=[SessionLog()])
 orders = client.get_default_database().orders
 app = App("shop", client)
 # Each request waits for the others, so that every thread of every worker gets one.
