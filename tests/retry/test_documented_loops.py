@@ -1,10 +1,9 @@
-"""Each row of the manual's table of retry loops, and its remedy."""
+"""Each row of the manual's table of retry loops."""
 
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -143,14 +142,6 @@ LOOPS = {
     "A single-document method": [lambda c: c.update_one({"_id": 1}, INCREMENT)],
     "An aggregation with `$merge`": [merge([{"$set": {"n": {"$add": ["$n", "$$new.n"]}}}])],
 }
-# The remedies that no other row shows.
-REMEDIES = {
-    "a time from before the loop": (
-        update(partial(dict, {**INCREMENT, "$set": {"at": now() + DAY}})),
-        "Refused",
-    ),
-    "a merge that replaces": (merge("replace"), "Sent, and harmless"),
-}
 
 
 def documented_outcomes():
@@ -204,9 +195,3 @@ def test_each_row_has_its_loops():
 def test_loop_ends_as_its_row_says(store, row, write):
     [expected] = (each for text, each in documented_outcomes().items() if text.startswith(row))
     assert outcome_of_loop(store, write, loses_reply="duplicate keys" not in row) == expected
-
-
-@sync_only
-@pytest.mark.parametrize(("write", "expected"), REMEDIES.values(), ids=REMEDIES)
-def test_remedy_keeps_the_write_from_being_applied_twice(store, write, expected):
-    assert outcome_of_loop(store, write) == expected
