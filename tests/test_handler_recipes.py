@@ -13,6 +13,8 @@ from datetime import UTC, datetime
 from types import ModuleType, SimpleNamespace
 from unittest.mock import Mock
 
+import flask
+import mongoengine
 import pytest
 from pymongo.errors import AutoReconnect, InvalidOperation, OperationFailure
 
@@ -103,6 +105,18 @@ def roll_back(attempt):
     raise RerunError
 
 
+def overlap_two_calls(shop):
+    """Let two calls take their snapshots before either runs its handler's code."""
+    both_have_begun = threading.Barrier(2, timeout=60)
+
+    def begin_together(attempt):
+        shop.db.tickets.find_one()
+        both_have_begun.wait()
+        return attempt()
+
+    around_first_attempts(shop.app, begin_together)
+
+
 def wrong_and_right(wrong, right):
     return pytest.mark.parametrize(("title", "expected"), [("Wrong", wrong), ("Right", right)])
 
@@ -143,6 +157,23 @@ def test_a_rerun_repeats_only_a_direct_email(shop, title, expected):
     assert len(emails) == expected
 
 
+@wrong_and_right("open", "ready")
+def test_overlapping_calls_finish_an_order_only_with_a_shared_write(shop, stored, title, expected):
+    stored.orders.insert_one({"_id": 7, "state": "open"})
+    stored.parcels.insert_many({"_id": parcel, "order": 7, "packed": False} for parcel in "abc")
+    define(shop, "Write a shared document", title)
+    shop.pack("a", 7)  # creates saferetry's collection, which could restart an overlapping call
+    assert stored.orders.find_one()["state"] == "open"
+
+    shop.app = App("shop", shop.client)
+    overlap_two_calls(shop)
+    define(shop, "Write a shared document", title)
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(shop.pack, ["b", "c"], [7, 7]))
+    assert stored.parcels.count_documents({"packed": True}) == 3
+    assert stored.orders.find_one()["state"] == expected
+
+
 @wrong_and_right(8, 9)
 def test_only_an_inner_loop_commits_its_failed_try(shop, stored, title, expected):
     stored.stock.insert_one({"_id": "box", "left": 10})
@@ -180,14 +211,7 @@ def test_a_threads_write_is_rolled_back_only_with_the_context(shop, stored, titl
 def test_only_a_common_write_keeps_two_calls_from_overselling(shop, stored, title, expected):
     stored.shows.insert_one({"_id": "matinee", "sold": 99})
     stored.tickets.insert_many([{"show": "matinee"} for _ in range(99)])
-    both_have_begun = threading.Barrier(2, timeout=60)
-
-    def begin_together(attempt):
-        shop.db.tickets.find_one()
-        both_have_begun.wait()
-        return attempt()
-
-    around_first_attempts(shop.app, begin_together)
+    overlap_two_calls(shop)
     define(shop, "Write the document", title)
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(shop.sell, ["a", "b"], ["matinee"] * 2))
@@ -305,6 +329,77 @@ def test_the_adapted_service_stores_under_faults_what_the_original_does_without(
 
     assert outcome() == original
     assert (stored.orders.count_documents({}), emails) == (2, [7])
+
+
+# Code that also runs outside handlers
+
+
+@pytest.fixture
+def orders(load, database_name):
+    """The outbox's example, with a model whose signal has the recipe's receiver."""
+    blocks = blocks_of("outbox.md")
+    module = load("orders", blocks["orders.py"])
+    receiver = load("receivers", blocks["receivers.py"]).on_order_saved
+    mongoengine.connect(
+        database_name,
+        alias=database_name,
+        mongo_client_class=lambda **_: module.client,
+        uuidRepresentation="standard",
+    )
+
+    class AnnouncedOrder(mongoengine.Document):
+        meta = {"db_alias": database_name, "collection": "orders"}  # noqa: RUF012
+
+    module.Order = AnnouncedOrder
+    with mongoengine.signals.post_save.connected_to(receiver, sender=AnnouncedOrder):
+        yield module
+    mongoengine.disconnect(database_name)
+
+
+def test_a_shared_receiver_announces_each_save_outside_a_handler(orders):
+    order = orders.Order().save().save()
+    assert orders.app.backlog()["calls"] == 2
+    assert [message.key.decode() for message in drain(orders.app)] == [str(order.id)] * 2
+
+
+def test_a_shared_receiver_announces_only_a_handlers_committed_save(orders, stored):
+    around_first_attempts(orders.app, roll_back)
+
+    @orders.app.once(key="request_id")
+    def create(request_id):
+        orders.Order().save()
+
+    create("request-7")
+    create("request-7")
+    (order,) = stored.orders.find()
+    assert orders.app.backlog()["calls"] == 1
+    assert [message.key.decode() for message in drain(orders.app)] == [str(order["_id"])]
+
+
+# Results
+
+
+def test_the_flask_view_sends_the_handlers_status_each_time(load, shop):
+    @shop.app.once(key="payment")
+    def pay(payment):
+        return {"error": "declined"}, 402
+
+    web = flask.Flask(__name__)
+    load("payment_view", blocks_of("idempotent-handlers.md")["payment_view.py"], app=web, pay=pay)
+    for _ in range(2):
+        response = web.test_client().post("/payments/7")
+        assert (response.status_code, response.json) == (402, {"error": "declined"})
+
+
+def test_a_declared_tuple_keeps_its_status_without_a_warning(shop, caplog):
+    @shop.app.once(key="payment")
+    def pay(payment) -> tuple[dict, int]:
+        return {"error": "declined"}, 402
+
+    web = flask.Flask(__name__)
+    with web.test_request_context():
+        assert [web.make_response(pay(7)).status_code for _ in range(2)] == [402, 402]
+    assert "Flask" not in caplog.text
 
 
 # Ask before you retry
