@@ -238,7 +238,7 @@ def test_rabbitmq_message_without_an_id_is_not_acknowledged(
 
 def test_change_stream(shop: Shop) -> None:
     recipe = importlib.import_module("stream_shop")
-    with recipe.client:
+    with recipe.client, recipe.stream_client:
         recipe.open_stream().close()  # a start that ends before its first event
         shop.db.orders.insert_many([{"item": "book"}, {"item": "pen"}])
         with recipe.open_stream() as stream, recipe.open_stream() as second_worker:
@@ -258,7 +258,12 @@ def test_change_stream(shop: Shop) -> None:
 
 def test_change_stream_counts_each_order_of_a_transaction_and_none_of_an_aborted_one(shop) -> None:
     recipe = importlib.import_module("stream_shop")
-    with recipe.client, recipe.open_stream() as stream, shop.db.client.start_session() as session:
+    with (
+        recipe.client,
+        recipe.stream_client,
+        recipe.open_stream() as stream,
+        shop.db.client.start_session() as session,
+    ):
         for item, end in (("pen", session.abort_transaction), ("book", session.commit_transaction)):
             session.start_transaction()
             shop.db.orders.insert_many([{"item": item}, {"item": item}], session=session)
@@ -277,7 +282,11 @@ def test_change_stream_without_a_filter_gets_one_warning(shop: Shop, caplog) -> 
     def audit(change):
         return change["ns"]["coll"]
 
-    with recipe.client, recipe.db.watch([{"$match": {"operationType": "insert"}}]) as stream:
+    with (
+        recipe.client,
+        recipe.stream_client,
+        recipe.db.watch([{"$match": {"operationType": "insert"}}]) as stream,
+    ):
         shop.db.orders.insert_one({"item": "book"})
         assert audit(next(stream)) == "orders"
         assert "change event" not in caplog.text
