@@ -243,7 +243,7 @@ def test_the_readme_names_the_drivers_that_pip_installs() -> None:
 @pytest.mark.server
 def test_the_readme_quotes_what_the_demo_prints(monkeypatch, capsys) -> None:
     blocks = BLOCK.findall((ROOT / "README.md").read_text(encoding="utf-8"))
-    (quoted,) = (text for language, _, text in blocks if language == "text")
+    (quoted,) = (text for language, _, text in blocks if language == "text" and "PyMongo" in text)
     number = re.compile(r"^(\d+)\. ", re.MULTILINE)
     scenarios = [demo.SCENARIOS[int(each) - 1] for each in number.findall(quoted)]
     monkeypatch.setattr(demo, "SCENARIOS", scenarios)
