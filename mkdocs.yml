@@ -33,6 +33,7 @@ nav:
           - existing-application.md
           - frameworks.md
           - testing.md
+          - Rerun your tests: rerun-tests.md
           - types.md
           - transactions.md
       - Kafka:
@@ -73,7 +74,7 @@ nav:
       - contributing/relay.md
       - contributing/how-it-is-tested.md
       - contributing/benchmarks.md
-hooks: [docs/command_help.py, docs/offline_search.py]
+hooks: [docs/command_help.py, docs/offline_search.py, docs/wrong_and_right.py]
 extra:
   homepage: index.html
   # Written by offline_search.py. Under any other name, the plugin "offline" adds one from a CDN.
