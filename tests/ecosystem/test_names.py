@@ -14,6 +14,7 @@ import odmantic
 import pydantic
 import pytest
 
+from saferetry.errors import KeyReusedError
 from saferetry.testing import drain, make_message
 from tests.ecosystem.names import suspicious_names
 from tests.support import random_name
@@ -210,6 +211,26 @@ async def test_fields_beside_a_partly_repeated_batch(service, content):
     store(poll=poll[:1], **products)
     store(poll=poll, **products)
     assert (service.stored(), loaded) == ([0, 1], [])
+
+
+class Table:
+    shape = property(lambda _: (2, 5))
+
+    def __len__(self):
+        return 2
+
+
+@sync_only
+@pytest.mark.parametrize("rows", [memoryview(b"ab"), Table()], ids=["array", "table"])
+async def test_the_shape_of_an_array_still_shows_a_row_for_each_message(service, rows):
+    @service.once(key=None, same=("poll",))
+    async def store(poll, rows):
+        await service.insert(poll[0].offset())
+
+    poll = [make_message({}, offset=offset) for offset in range(2)]
+    store(poll[:1], rows)
+    with pytest.raises(KeyReusedError, match="'rows' seems to hold data"):
+        store(poll, rows)
 
 
 @sync_only

@@ -149,8 +149,8 @@ def message_of(value: Any) -> MessageIdentity | None:
             if namespace_of(value) is not None:
                 return None  # a database or collection object has every attribute
             value = unwrap(value)
-            kind = type(value)
-            for name in _undeclared_fields(kind):
+            unwrapped_kind: type = type(value)
+            for name in _undeclared_fields(unwrapped_kind):
                 if attribute_of(value, name, _MISSING) is _MISSING:
                     return None
         try:
