@@ -19,6 +19,7 @@ from saferetry._driver.binding import transaction_of
 from saferetry._driver.hooks import intercept_replies
 from saferetry._driver.operation import WRITE_COMMANDS
 from saferetry._driver.outside import left_transactions
+from saferetry._driver.topology import namespace_of
 from saferetry._driver.types import AnyClient, AnySession, Document
 from saferetry._idempotency.observers import CallObserver
 from saferetry._idempotency.reset.arguments import copy_if_possible
@@ -98,7 +99,9 @@ def deliver_twice(handler: Callable[..., Any], *args: Any, **kwargs: Any) -> Any
 
     def deliver() -> Any:
         inputs.watch([args, kwargs], requests_of(getattr(handler, "__self__", None)))
-        keep = inputs.not_to_copy
+        # An async client can be copied until it has connected, and the copy is another client.
+        handles = [each for each in (*args, *kwargs.values()) if namespace_of(each) is not None]
+        keep = {**inputs.not_to_copy, **{id(each): each for each in handles}}
         return handler(*copy_if_possible(args, keep), **copy_if_possible(kwargs, keep))
 
     # Under other decorators, only a call reveals the handler's client and whether it is async.
