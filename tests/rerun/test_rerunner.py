@@ -4,7 +4,6 @@ import asyncio
 import inspect
 import itertools
 import json
-import os
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
@@ -161,19 +160,15 @@ async def test_a_used_up_mock_gets_its_own_advice(in_memory, found):
     assert line("quote") in breach
 
 
-async def test_a_refused_stream_is_found_although_the_handler_catches_that(shop, found):
-    reader, writer = os.pipe()
-    os.write(writer, b"prices")
-    os.close(writer)
-
+async def test_input_that_cannot_be_rewound_is_a_breach(shop, found):
     @shop.once(same=())
-    async def store(key, form):
-        with suppress(Exception):
-            await done(shop.db.files.insert_one({"data": form["file"].read()}))  # upload
+    async def store(key, upload):
+        await done(shop.db.prices.insert_many(list(upload["rows"])))
 
-    with os.fdopen(reader, "rb") as upload, pytest.raises(TransactionUsageError):
-        await done(store(7, {"file": upload}))
-    assert line("upload") in found().breaches[0]
+    with pytest.raises(TransactionUsageError):
+        await done(store(7, {"rows": ({"cents": cents} for cents in (100, 900))}))
+    (breach,) = found().breaches
+    assert "generator, which cannot be rewound" in breach
 
 
 async def test_an_unusable_result_is_not_blamed_on_the_rerun(in_memory, found):
