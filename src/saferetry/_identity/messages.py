@@ -94,17 +94,19 @@ def _lacks_key(value: Any, name: str) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _undeclared_fields(kind: type) -> tuple[str, ...]:
+def _fields_to_ask_first(kind: type) -> tuple[str, ...]:
     """Return the fields of a message for which a class has no property or other descriptor.
 
     An object is asked for these first. A descriptor, such as that of `post.topic`, may load a
     document. That would happen before the transaction, so the handler would update stale data.
     """
-    if is_library_class(kind):
-        return ()
+    declared = {name for base in kind.__mro__[:-1] for name in vars(base).copy()}
+    may_run_code = not declared.isdisjoint((*MESSAGE_FIELDS, "__getattr__", "__getattribute__"))
+    if not may_run_code or kind is SimpleNamespace or is_library_class(kind):
+        return ()  # the order does not matter, and asking twice takes time
     # `__getattr__` may load documents too, so begin with the least likely name for a reference.
     names = sorted(MESSAGE_FIELDS, key=lambda name: name != "offset")
-    return tuple(name for name in names if not any(name in vars(base) for base in kind.__mro__))
+    return tuple(name for name in names if name not in declared)
 
 
 def unwrap(value: object) -> Any:
@@ -150,7 +152,7 @@ def message_of(value: Any) -> MessageIdentity | None:
                 return None  # a database or collection object has every attribute
             value = unwrap(value)
             unwrapped_kind: type = type(value)
-            for name in _undeclared_fields(unwrapped_kind):
+            for name in _fields_to_ask_first(unwrapped_kind):
                 if attribute_of(value, name, _MISSING) is _MISSING:
                     return None
         try:
