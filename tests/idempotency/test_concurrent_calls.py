@@ -102,7 +102,10 @@ async def test_duplicates_in_separate_processes_commit_once_and_share_the_result
     assert service.stored("n", "totals") == [2]
 
 
-async def test_failed_record_lookup_after_a_slow_statement_does_not_fail_the_call(service):
+async def test_failed_record_lookup_after_a_slow_statement_does_not_fail_the_call(
+    service, driven_clock
+):
+    """The lookup follows a statement that was slow and has also restarted the transaction."""
     handle = counting_handler(service)
     await done(handle("first"))
     with ExitStack() as stack:
@@ -113,12 +116,12 @@ async def test_failed_record_lookup_after_a_slow_statement_does_not_fail_the_cal
             times=1,
             errorCode=13,
         )
-        service.proxy.arm(
-            command="update",
-            mode="delay_reply",
-            delay=0.2,
-            on_hit=lambda: stack.enter_context(refused),
-        )
+
+        def delay_and_refuse_lookup() -> None:
+            driven_clock.advance(1)
+            stack.enter_context(refused)
+
+        service.proxy.arm(command="update", on_hit=delay_and_refuse_lookup)
         assert await done(handle("k")) == "did k"
     assert (service.runs, service.stored("n", "totals")) == (2, [2])
 

@@ -63,7 +63,10 @@ async def test_divided_batch_also_names_the_parts_that_never_ran(service, caplog
     async def never(failure):
         pytest.fail("an outage is not for on_failure")
 
-    @service.once(None, timeout=10, on_failure=never)
+    # Not `timeout=`: the driver would compare that deadline with the real clock, and time out.
+    service.connect(handler_retry_ms=2_000)
+
+    @service.once(None, on_failure=never)
     async def handle(batch):
         if len(batch) > 2:
             raise HandlerError

@@ -4,7 +4,6 @@ import os
 import signal
 import threading
 from contextlib import suppress
-from functools import partial
 
 import pytest
 
@@ -51,18 +50,30 @@ async def test_soft_time_limit_at_any_command_causes_no_extra_writes(service):
 
 @sync_only
 async def test_signal_handlers_write_during_a_statement_runs_outside_the_transaction(service):
+    has_written = threading.Event()
+
+    def write(*_: object) -> None:
+        service.db.signals.insert_one({})
+        has_written.set()
+
+    def interrupt_and_hold() -> None:
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+        has_written.wait(PATIENCE)
+
     @service.once()
     async def handle(key: str) -> None:
-        for number in range(3):
-            await service.insert(f"{key}/{number}")
+        await service.insert(f"{key}/0")
+        service.proxy.arm(command="insert", mode="delay", on_hit=interrupt_and_hold)
+        await service.insert(f"{key}/1")
+        raise HandlerError
 
-    handle("first")
-    before = signal.signal(signal.SIGALRM, lambda *_: service.db.signals.insert_one({}))
-    interrupt = partial(os.kill, os.getpid(), signal.SIGALRM)
-    service.proxy.arm(command="insert", mode="delay_reply", skip=1, delay=0.1, on_hit=interrupt)
-    handle("k")
-    signal.signal(signal.SIGALRM, before)
-    assert len(service.stored()) == 6
+    before = signal.signal(signal.SIGUSR1, write)
+    try:
+        with pytest.raises(HandlerError):
+            handle("k")
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert service.stored() == []
     assert service.plain_db.signals.count_documents({}) == 1
 
 

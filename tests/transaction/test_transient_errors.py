@@ -38,6 +38,7 @@ async def test_gridfs_file_is_written_completely_and_once(service):
 
     service.proxy.arm(command="insert", skip=1)
     await done(handle("k"))
+    assert service.proxy.hits == 1
     assert bucket.get_last_version("k").read() == b"x" * 600_000
     assert len(service.stored(collection="fs.files")) == 2
     assert len(service.stored(collection="fs.chunks")) == 4
