@@ -15,7 +15,7 @@ from pymongo import MongoClient
 import saferetry
 from saferetry._base import log_limit
 from saferetry._health import gauges
-from tests.support import CommandLog, Mongod, Proxy, random_name
+from tests.support import CommandLog, Mongod, Proxy, faults, random_name
 from tests.support.broker import uses_embedded_broker
 from tests.support.clock import driven_clock
 from tests.support.kafka_distribution import HAS_CONSUMER_PROTOCOL
@@ -196,6 +196,13 @@ def pytest_collection_finish() -> None:
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Keep the tests of `make test-fast`, and their fixtures, from starting a server."""
     with nullcontext() if needs_server(item) else servers_forbidden():
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call() -> Generator[None, object, object]:
+    """Fail a test that has passed without meeting the fault that it has set up."""
+    with faults.required_to_fire():
         return (yield)
 
 

@@ -32,6 +32,7 @@ from tests.chaos.harness import Damage, is_balanced
 from tests.chaos.numbering import Numbering
 from tests.consumer.worker import MODES
 from tests.support.broker import Broker, uses_embedded_broker
+from tests.support.faults import allow_unfired
 from tests.support.proxy import Fault, Proxy
 from tests.support.replica_set import ReplicaSet
 
@@ -239,6 +240,7 @@ class ChaosRun:
     def _verify(self, messages: int) -> None:
         for proxy in self._proxies:
             proxy.follow(lambda _name, _frame: None)
+        allow_unfired()  # the faults are random, and the outcome counts them
         produced = Counter(number % self._partitions for number in range(messages))
         self.outcome.damage = self._workload.verify(produced)
         database = self._client[self._name]

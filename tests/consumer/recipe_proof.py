@@ -27,6 +27,7 @@ from tests.chaos.fleet import Fleet
 from tests.chaos.harness import Damage
 from tests.support import Fault, Proxy, eventually, fail_command
 from tests.support.broker import Broker
+from tests.support.faults import allow_unfired
 from tests.test_docs import BLOCK, ROOT
 
 _BLOCKS = BLOCK.findall((ROOT / "docs/existing-consumer.md").read_text(encoding="utf-8"))
@@ -249,6 +250,7 @@ class RecipeRun:
     def _command(self, member: str) -> list[str]:
         proxy = self._proxies.enter_context(Proxy(self._port))
         proxy.follow(lambda name, frame: self._choose_fault(member, name, frame))
+        allow_unfired()  # not every run asks for a network fault
         keywords = ", ".join(f"{name.replace('.', '_')}={ms}" for name, ms in _SESSION.items())
         replacements = {
             "mongodb://localhost:27017/shop?replicaSet=rs0": proxy.uri(self._name, appName=member),

@@ -11,6 +11,8 @@ from typing import Any
 
 from pymongo import MongoClient
 
+from tests.support import faults
+
 Client = MongoClient[dict[str, Any]]
 Disable = Callable[[], None]
 
@@ -19,7 +21,7 @@ Disable = Callable[[], None]
 def failpoint(
     client: Client,
     name: str,
-    data: Mapping[str, object],
+    data: Mapping[str, Any],
     *,
     times: int | None = None,
     any_client: bool = False,
@@ -46,19 +48,22 @@ def failpoint(
             "name the test's client with appName, or its collection with namespace"
         )
 
+    def configure(**options: object) -> int:
+        """Return how often the failpoint has fired since the server started."""
+        return client.admin.command("configureFailPoint", name, **options)["count"]
+
     def disable() -> None:
-        client.admin.command("configureFailPoint", name, mode="off")
+        configure(mode="off")
 
     try:
-        client.admin.command(
-            "configureFailPoint",
-            name,
-            mode={"times": times} if times else "alwaysOn",
-            data=dict(data),
-        )
+        before = configure(mode={"times": times} if times else "alwaysOn", data=dict(data))
         yield disable
     finally:
-        disable()
+        after = configure(mode="off")
+    kind = " ".join([name, *data.get("failCommands", ())])
+    faults.expect(kind)
+    if after != before:
+        faults.note_fired(kind)
 
 
 def fail_command(

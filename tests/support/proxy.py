@@ -14,12 +14,14 @@ from typing import Literal
 
 from saferetry._demo import proxy as demo
 from saferetry._demo.frames import Frame, read_frame
+from tests.support import faults
 
 Mode = Literal[
     "close", "drop_reply", "cut", "delay", "delay_reply", "silent", "refuse_hello", "refuse_new"
 ]
 
 _NETWORK_MODES: frozenset[Mode] = frozenset({"silent", "refuse_hello", "refuse_new"})
+_FAULT_KIND = "the proxy's fault"
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +131,10 @@ class Proxy(demo.Proxy):
                 number, remainder = divmod(matches - skip, every)
             return fault if 0 < number <= times and not remainder else None
 
-        self._configure(script)
+        if times:
+            self.follow(script)
+        else:
+            self._configure(demo._no_fault)
 
     def follow(self, script: Script) -> None:
         """Let a callback choose the fault for each command, and reset `hits`.
@@ -138,7 +143,15 @@ class Proxy(demo.Proxy):
             script: Takes the command name and the raw message, and returns a fault or None. It is
                 called from several threads.
         """
-        self._configure(script)
+
+        def choose_and_report(name: str, frame: bytes) -> Fault | None:
+            fault = script(name, frame)
+            if fault is not None:
+                faults.note_fired(_FAULT_KIND)
+            return fault
+
+        faults.expect(_FAULT_KIND)
+        self._configure(choose_and_report)
 
     def recover(self) -> None:
         """Stop injecting faults, and close connections that lost messages in a network outage."""

@@ -62,7 +62,8 @@ async def test_outcome_of_a_call_after_a_caught_error(service, fault, raised, ru
             raise raised
         return "done"
 
-    service.proxy.arm(b"now")
+    if fault == "a lost reply":
+        service.proxy.arm(b"now")
     if expected_error:
         with pytest.raises(expected_error):
             await done(handle("k"))

@@ -10,6 +10,7 @@ from pymongo.errors import ClientBulkWriteException, DuplicateKeyError, InvalidO
 from saferetry._transaction.replay.log import StatementLog
 from tests.support import fail_command
 from tests.support.driving import Work, done
+from tests.support.faults import allow_unfired
 
 
 @pytest.fixture
@@ -28,6 +29,7 @@ def refused_before_8_0(test: Work) -> Work:
         else:
             with pytest.raises(InvalidOperation, match=r"8\.0"):
                 await test(service, **fixtures)
+            allow_unfired()
 
     return run
 
