@@ -303,6 +303,20 @@ async def test_a_document_that_the_handler_reloads_is_stored_after_a_conflict(
     await assert_paid_once(service, stored_order)
 
 
+@sync_only
+async def test_reload_in_a_failed_call_does_not_hide_its_undone_save(service, stored_order):
+    @service.once()
+    async def submit(key):
+        await pay(stored_order)
+        stored_order.reload()
+        raise ValueError("declined")
+
+    with pytest.raises(ValueError, match="declined"):
+        submit("k")
+    with pytest.raises(SafeRetryError, match="undone its previous save"):
+        stored_order.save()
+
+
 async def add_five(order, way):
     total = order.total + 5
     is_beanie = isinstance(order, BeanieOrder)

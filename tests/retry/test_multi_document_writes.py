@@ -180,6 +180,27 @@ async def test_retry_of_an_interrupted_write_is_refused(store: Store) -> None:
     assert error_names == ["RetryRefusedError"]
 
 
+@pytest.mark.parametrize(
+    ("query", "update"),
+    [
+        ({"$or": [{"_id": 0}, {"_id": {"$gt": 0}}]}, INCREMENT),
+        (
+            {"at": {"$gte": datetime(2020, 1, 1, tzinfo=UTC)}},
+            [{"$set": {"at": "$$NOW", "n": {"$add": ["$n", 1]}}}],
+        ),
+    ],
+    ids=["$or", "$$NOW"],
+)
+async def test_retry_is_refused_if_its_filter_still_matches(
+    store: Store, query: Any, update: Any
+) -> None:
+    store.direct.update_many(ALL, {"$currentDate": {"at": True}})
+    orders = store.orders()
+    store.proxy.arm(command="update")
+    errors = await retry_in_caller(lambda: orders.update_many(query, update), Exception, attempts=2)
+    assert (errors, store.values()) == (REFUSED, [1, 1, 1])
+
+
 async def cause_unknown_outcome(store: Store, orders: Any) -> None:
     """Lose one reply, so that the outcome of `update_many(ALL, INCREMENT)` is unknown."""
     store.proxy.arm(store.name.encode())

@@ -103,6 +103,27 @@ async def test_sink_gets_through_a_lost_reply(service, sharded, sink):
     assert (service.proxy.hits, result.modified_count) == (1, expected.modified_count)
 
 
+async def test_newer_version_within_a_range_gets_through_a_lost_reply(service, sharded):
+    requests = [
+        UpdateOne({"k": STORED, "a": {"$gte": 0, "$lt": version}}, {"$set": {"a": version}})
+        for version in (1, 2)
+    ]
+    service.proxy.arm(command="update")
+    await done(sharded.bulk_write(requests))
+    assert service.stored("a") == [2]
+
+
+async def test_condition_in_an_expression_is_not_assumed_to_hold(service, sharded):
+    requests = [
+        UpdateOne({"k": STORED}, {"$set": {"a": 1}}),
+        UpdateOne({"k": STORED, "$expr": {"$lt": ["$a", "$at"]}}, {"$set": {"a": 2}}),
+    ]
+    service.proxy.arm(command="update")
+    with pytest.raises(AutoReconnect, match="rolled back on its shard"):
+        await done(sharded.bulk_write(requests))
+    assert service.stored("a") == [2]
+
+
 async def test_pipelines_get_through_only_if_unsharded_or_unordered(service, sharded):
     requests = [request() for request in PIPELINES]
     service.proxy.arm(b"txnNumber")

@@ -1,11 +1,13 @@
 """Bulk writes with everyday filters get through a lost reply, and never end in a wrong order."""
 
+from contextlib import ExitStack
+
 import pytest
 from pymongo import UpdateOne
 from pymongo.errors import AutoReconnect
 
 from saferetry._retry.resend.document_keys import flattened
-from tests.support import random_name
+from tests.support import Fault, fail_command, random_name
 from tests.support.driving import done
 from tests.support.service import sync_only
 from tests.support.store import short_backoff
@@ -180,3 +182,43 @@ async def test_questions_about_shared_documents_have_a_limit_and_begin_cheaply(
     assert ["maxTimeMS" in each for each in asked] == [True] * questions
     assert "$or" not in str(asked[0]["updates"])
     assert service.stored("n") == [0, 0, 0, 5]
+
+
+@sync_only
+@pytest.mark.parametrize(
+    ("needle", "server", "reason"),
+    [
+        (b"stmtIds", "shard", "did not tell which operations"),
+        (b"$nor", "shard", "rolled back on its shard"),
+        (b"$nor", "mongos", "rolled back on its shard"),
+    ],
+    ids=["history", "overlap on the shard", "overlap on mongos"],
+)
+def test_check_that_the_server_rejects_does_not_permit_the_resend(
+    cluster, service, shard, needle, server, reason
+):
+    shard("c")
+    service.plain_db.c.insert_one(ARTICLE)
+    requests = [
+        assign({"_id": 1, "k": 1, "editors": "ann"}, title="old"),
+        assign({"_id": 1, "k": 1, "editors": "bob"}, title="new"),
+    ]
+    rejection = fail_command(
+        cluster.shard_admins["a"] if server == "shard" else cluster.admin,
+        app_name=service.app.name,
+        commands=["update"],
+        times=1,
+        failInternalCommands=True,
+        errorCode=2,
+    )
+    lost_replies = iter([Fault("close")])
+
+    def choose_fault(command, frame):
+        if needle in frame:
+            stack.enter_context(rejection)
+        return next(lost_replies, None) if command == "update" else None
+
+    service.proxy.follow(choose_fault)
+    with ExitStack() as stack, pytest.raises(AutoReconnect, match=reason):
+        service.db.c.bulk_write(requests)
+    assert service.stored("title") == ["new"]

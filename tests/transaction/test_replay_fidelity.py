@@ -13,6 +13,7 @@ from bson.raw_bson import RawBSONDocument
 from pymongo import UpdateOne
 from pymongo.errors import BulkWriteError, DuplicateKeyError
 
+from saferetry._transaction.replay.order import order_of
 from tests.support.driving import done
 from tests.support.elections import hold_election
 from tests.support.service import Service
@@ -144,6 +145,28 @@ async def test_order_of_groups_is_not_compared(service):
 
     await done(handle("k"))
     assert service.runs == 1
+
+
+# A server often repeats an arbitrary order, so a real replay could pass these tests by chance.
+TAGS_BY_SHOP = {"$group": {"_id": "$shop", "tags": {"$addToSet": "$tag"}}}
+
+
+@pytest.mark.parametrize(
+    ("stage", "unordered_arrays"),
+    [
+        ({"$project": {"_id": 0}}, {"tags"}),
+        ({"$project": {"report": {"tags": "$tags"}}}, {"report.tags"}),
+        ({"$replaceRoot": {"newRoot": {"labels": "$tags"}}}, {"labels"}),
+        ({"$replaceWith": {"report": "$$ROOT"}}, {"report.tags"}),
+        ({"$set": {"tags": {"$filter": {"input": "$tags", "cond": "$$this"}}}}, {"tags"}),
+        ({"$set": {"tags": {"$sortArray": {"input": "$tags", "sortBy": 1}}}}, set()),
+    ],
+    ids=["exclusion", "nested field", "$replaceRoot", "$$ROOT", "$filter", "$sortArray"],
+)
+def test_reshaped_set_may_come_in_any_order_until_it_is_sorted(stage, unordered_arrays):
+    order = order_of({"aggregate": "c", "pipeline": [TAGS_BY_SHOP, stage]}, is_sharded=False)
+    assert {".".join(path) for path in order.sets} == unordered_arrays
+    assert order.is_arbitrary  # that of the groups
 
 
 @pytest.mark.parametrize("vanished", [1, 3], ids=["single write", "bulk member"])
