@@ -48,8 +48,8 @@ from saferetry._transaction.budget import RetryBudget
 from saferetry._transaction.cleanup import SessionCleanup
 from saferetry._transaction.contention import QueuedWriteError, WrittenDocuments
 from saferetry._transaction.durability import majority_wait, wait_until_durable
-from saferetry._transaction.queues import QUEUES, Documents
 from saferetry._transaction.polling import WATCH_AFTER, PollingWatch
+from saferetry._transaction.queues import QUEUES, Documents
 from saferetry._transaction.replay.cursors import ServerCursors
 from saferetry._transaction.replay.log import StatementLog
 from saferetry._transaction.replay.rejections import RejectionGuard
