@@ -443,8 +443,9 @@ bench-chart: $(VENV)/.pip
 	$(BIN)/python -m pip --python .out/chart install $(PIP_OPTIONS) $(PINNED) --group chart
 	.out/chart/bin/python -m benchmarks.peers.chart .out/peers.json docs/peers.svg
 
-$(VENV)/.docs: $(VENV)/.dev
-	$(PIP_INSTALL) --no-compile --group docs
+# The site imports the command line, for its help.
+$(VENV)/.docs: pyproject.toml constraints.txt $(VENV)/.pip
+	$(PIP_INSTALL) --build-constraint constraints.txt --no-compile --editable '.[cli]' --group docs
 	touch $@
 
 docs: $(VENV)/.docs
