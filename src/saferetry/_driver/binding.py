@@ -13,10 +13,11 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar, copy_context
 from typing import Any, Protocol
 
-from pymongo import AsyncMongoClient, common
+from pymongo import common
 from pymongo.asynchronous import client_session as async_session
 from pymongo.asynchronous.client_bulk import _AsyncClientBulk
 from pymongo.asynchronous.collection import AsyncCollection
+from pymongo.asynchronous.mongo_client import AsyncMongoClient
 from pymongo.read_concern import ReadConcern
 from pymongo.synchronous import client_session as sync_session
 from pymongo.synchronous.client_bulk import _ClientBulk
