@@ -37,12 +37,16 @@ def warnings(caplog):
 def test_a_body_with_a_status_is_reported_once_with_a_remedy_that_works(service, caplog, result):
     pay = handler_that_returns(service, result)
 
+    def unpacking_view(key):
+        body, status, *headers = pay(key)
+        return body, status, *headers
+
     assert client_of(pay).post("/a").status_code == 200
-    mended = client_of(lambda key: tuple(pay(key)))
+    mended = client_of(unpacking_view)
     assert [mended.post(path).status_code for path in ("/a", "/b")] == [402, 402]
 
     (warning,) = warnings(caplog)
-    assert "tuple(result)" in warning
+    assert "unpack" in warning
 
 
 def test_nothing_is_reported_outside_a_request(service, caplog):

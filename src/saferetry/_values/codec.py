@@ -101,7 +101,8 @@ class ValueCodec:
             elif kind is tuple and self._name == "return" and _is_flask_response(plain):
                 self._warn_once(
                     "so callers get a list instead of its tuple. If a view returns that list, "
-                    "Flask sends it as JSON with status 200: return tuple(result) from the view"
+                    "Flask sends it as JSON with status 200. Unless it does so already, have the "
+                    "view unpack the list, and return the body and the status"
                 )
             return Encoded(decoded, plain)
         try:
