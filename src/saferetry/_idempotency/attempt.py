@@ -205,6 +205,12 @@ class Attempt:
             return Failed(exc)
 
     def _save_and_commit(self, returned: Any) -> Steps[Outcome]:
+        """Save the record and the staged documents, and commit.
+
+        Every transaction with a statement is committed, even if it seems to have changed nothing,
+        because a reply's counters do not prove that. A handler that has touched no data and returns
+        None has nothing to make durable, and so does not wait for the majority.
+        """
         transaction = self._transaction
         identity = self._work.identity
         result, stored = prepare_result(identity, returned, self._client)

@@ -1,4 +1,7 @@
-"""Derives the idempotency key of a call from its arguments."""
+"""Derives the idempotency key of a call from its arguments.
+
+A key is always converted to a string, because other types can change on a round trip through BSON.
+"""
 
 from __future__ import annotations
 

@@ -88,6 +88,10 @@ def _distinct(
 class OutboxStore(Destination):
     """One app's part of the outbox. Thread-safe.
 
+    No query may read documents that it neither returns nor counts, because postponed and parked
+    calls, and those of unknown functions, can pile up. `tests/test_queries.py` checks this for all
+    of saferetry's collections.
+
     Attributes:
         app: the app's name.
         client: the app's client.

@@ -179,7 +179,16 @@ class _Queue:
     commit_seconds: float = math.inf
 
     def admits_at(self, turn: Turn) -> float:
-        """Return the monotonic time from which a waiting turn may have the document."""
+        """Return the monotonic time from which a waiting turn may have the document.
+
+        Waiters are let in gradually, even if the queue is open or its holders have only read. If
+        all started at once and did still conflict, thousands of transactions could fail.
+
+        The next call may start while the holder's commit waits for the majority, because the locks
+        are probably gone by then. A wrong guess costs one conflict. Committing with `w=1` first
+        would avoid the guess, but adds a command, and a rollback could come between the two
+        commits.
+        """
         if self.waiting[:1] != [turn]:
             return math.inf
         if any(holder.caller.label == turn.caller.label for holder in self.holders):
@@ -425,7 +434,11 @@ class DocumentQueues:
         return [self.by_document[each] for each in documents if each in self.by_document]
 
     def _grant(self, documents: Documents) -> None:
-        """Grant the turns that all their queues admit now, and drop the empty queues."""
+        """Grant the turns that all their queues admit now, and drop the empty queues.
+
+        A call with less time left than a turn takes goes to the back. Under overload the oldest
+        call has the least time, so serving strictly by age would make every call miss its deadline.
+        """
         for document in documents & self.by_document.keys():
             if not (self.by_document[document].holders or self.by_document[document].waiting):
                 del self.by_document[document]

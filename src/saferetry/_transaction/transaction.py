@@ -440,6 +440,8 @@ class ServerTransaction(Transaction, StatementExecutor):
         """Wait for the outcome, then run a background task's operation outside the transaction.
 
         After a rollback it may only read, because the next attempt repeats its writes.
+
+        After a commit it may write too, because nothing would repeat a write that was refused.
         """
         while self.lifecycle.state is State.COMMITTING:
             yield Sleep(_POLL_INTERVAL)

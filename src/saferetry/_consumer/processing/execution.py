@@ -44,6 +44,9 @@ class YieldingBudget(RetryBudget):
     """A budget that ends early if a statement keeps failing while its worker is needed elsewhere.
 
     Neither the handler's own time counts, nor a wait in a queue that moves.
+
+    Running another handler beside the waiting one is no alternative. `workers=1` promises one
+    handler at a time, and more of them would add load to a struggling server.
     """
 
     check_interval = 1.0  # nothing wakes a waiting worker when it is needed elsewhere

@@ -55,6 +55,9 @@ class ArgumentSnapshot:
     Dicts, lists, models and the envelopes of messages are reset in place. Any other object is
     replaced with a copy of its former self if an attempt has changed it, or else stays itself.
 
+    Those other objects may be services, so resetting them in place could undo other threads'
+    changes.
+
     Args:
         arguments: the call's arguments, by parameter name.
         instance: a method's object, or None.

@@ -20,6 +20,9 @@ _TIME_SLICE = 0.1
 class CallScheduler:
     """Shares one process's workers between an app's functions. Thread-safe.
 
+    It never starts a further worker beside a slow call. With `workers=1`, the functions may share
+    objects that are not thread-safe.
+
     Args:
         names: the functions.
         workers: how many threads call `take`.

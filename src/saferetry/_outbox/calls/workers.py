@@ -72,6 +72,9 @@ class CallQueue:
         A call is parked if its time is up. Doing so at the claim also stops one that kills its
         process. The claim waits for the majority, so a failover cannot roll back the handler of a
         call that has run.
+
+        With up to 200 functions, the server reads one document for a claim. With more, it reads all
+        due calls. That is accepted, because so many functions are unlikely and cost only time.
         """
         call: Document | None = yield lambda: self._collection.find_one_and_update(
             {**self._is_due, "call": {"$in": list(names)}},

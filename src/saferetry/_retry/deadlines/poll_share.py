@@ -75,6 +75,9 @@ class PollSettings(_PollShares):
     messages or for that one alone. They therefore do not return to the reserve what failed calls
     have borrowed. The time that is kept for each operation stays, although it can make a poll late:
     a call that will fail cannot be told from one that needs this time now that MongoDB is back.
+
+    For example, with an interval of 300 seconds, 500 records and a bulk write of 50 operations for
+    each message, an outage can outlast the interval in a poll of more than 120 messages.
     """
 
     explanation = (
