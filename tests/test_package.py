@@ -153,7 +153,7 @@ def test_in_memory_client_works_under_lazy_imports(monkeypatch: pytest.MonkeyPat
         warnings.filterwarnings("ignore", module="mongomock")
         from saferetry import App
         from saferetry.testing import MockClient
-        app = App("shop", MockClient())
+        app = App("shop", MockClient(uuidRepresentation="standard"))
         @app.once(key="order")
         def place(order):
             change = {"$set": {"id": uuid.uuid4()}, "$inc": {"n": 1}}
