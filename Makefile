@@ -48,7 +48,7 @@
 #                        only the rules in the files that have changed: SINCE=a-commit
 #     make coverage      the lines and branches that the tests miss, also in .out/coverage/html: PYTEST_ARGS=tests/retry
 #     make driver-suite  the driver's own tests with our clients, half an hour: FILES="test/test_bulk.py"
-#     make suites        beanie's own tests with our clients: BEANIE=its-checkout, else git downloads it
+#     make suites        the ODMs' own tests with our patches; git downloads them, or set BEANIE, MONGOENGINE and ODMANTIC to checkouts
 #
 #   Packaging and examples:
 #     make example       the example service's types and tests against the built wheel, and our public types under mypy and pyright
@@ -80,7 +80,9 @@ SEED ?= 1
 TOPOLOGY ?= replica-set
 NODES ?= 1
 VERSIONS ?= 6.0 7.0 8.0 8.3
-BEANIE ?= .out/beanie
+BEANIE ?= .out/beanie-2.1.0
+MONGOENGINE ?= .out/mongoengine-v0.29.3
+ODMANTIC ?= .out/odmantic-v1.1.0
 PROMTOOL ?= promtool
 
 BIN := $(VENV)/bin
@@ -321,6 +323,7 @@ example: mongod packages
 	mkdir -p .out/types && cp tests/import_swap_types.py .out/types && echo '{}' > .out/types/pyrightconfig.json
 	cd .out/types && $(WHEEL_PYTHON) -m pyright --pythonpath ../venv/bin/python import_swap_types.py
 	cd examples/order_service && $(WHEEL_PYTHON) -m pytest
+	cd examples/order_service && $(WHEEL_PYTHON) -m pytest --saferetry-rerun
 
 # The installers in their newest versions, as users have them.
 installers: packages mongod
@@ -401,12 +404,24 @@ soak-worker: kafka mongod
 driver-suite: $(VENV)/.dev
 	$(BIN)/python -m tests.driver_suite $(FILES)
 
-# In a venv of its own: beanie's tests want other versions than ours.
-suites:
-	test -d $(BEANIE) || git clone --quiet --depth 1 https://github.com/BeanieODM/beanie $(BEANIE)
+CLONE_TAG = git -c advice.detachedHead=false clone --quiet --depth 1 --branch $*
+
+.out/beanie-%:
+	$(CLONE_TAG) https://github.com/BeanieODM/beanie $@
+
+.out/mongoengine-%:
+	$(CLONE_TAG) https://github.com/MongoEngine/mongoengine $@
+
+.out/odmantic-%:
+	$(CLONE_TAG) https://github.com/art049/odmantic $@
+
+# In a venv of its own: the ODMs' tests want other versions than ours.
+suites: | $(BEANIE) $(MONGOENGINE) $(ODMANTIC)
 	$(PYTHON) -m venv .out/suites
-	.out/suites/bin/python -m pip install $(PIP_OPTIONS) --editable '.[lab]' '$(BEANIE)[test]'
-	.out/suites/bin/python -m tests.ecosystem.beanie_suite $(BEANIE)
+	.out/suites/bin/python -m pip install $(PIP_OPTIONS) --editable '.[lab]' $| \
+		asgi-lifespan async-asgi-testclient blinker 'fastapi<0.130' httpx inline-snapshot pillow 'pydantic[email]' \
+		pydantic-extra-types pydantic-settings pytest pytest-asyncio python-dateutil pytz time-machine uvicorn
+	.out/suites/bin/python -m tests.ecosystem.odm_suites $|
 
 bench: $(VENV)/.dev
 	$(BIN)/python -m benchmarks.client

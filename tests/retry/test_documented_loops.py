@@ -159,12 +159,13 @@ def outcome_of_loop(store, write, *, loses_reply=True):
     def lose_reply(command, frame):
         is_aside = b"scratch" in frame or b"expired" in frame
         is_write = command in ("insert", "update", "delete", "aggregate") and not is_aside
-        return Fault("close") if is_write and loses_reply else None
+        return Fault("close") if is_write else None
 
     store.direct.update_many({}, {"$set": {"at": START, "log": [0]}})
     orders = store.orders(retry_ms=0)
     initial = contents()
-    store.proxy.follow(lose_reply)
+    if loses_reply:
+        store.proxy.follow(lose_reply)
     with suppress(AutoReconnect):
         write(orders)
     assert bool(store.proxy.hits) == loses_reply
