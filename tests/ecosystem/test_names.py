@@ -171,8 +171,9 @@ def posts_with_references(define, descriptor, loaded):
     def load(name, _post):
         loaded.append(name)
 
-    # It may hold a message, from which stored keys are derived. The manual names this exception.
-    names = [name for name in names_for(pydantic.BaseModel) if name != "raw_message"]
+    # Stored keys and fingerprints depend on these. The manual names both exceptions.
+    reserved = ("raw_message",) if define is plain_class else ("raw_message", "topic")
+    names = [name for name in names_for(pydantic.BaseModel) if name not in reserved]
     return {name: define({name: descriptor(partial(load, name))})() for name in names}
 
 

@@ -15,7 +15,6 @@ from typing import Any
 
 from saferetry._base import clock
 from saferetry._identity.canonical import encode
-from saferetry._identity.invented_keys import fill_hashed_caches
 from saferetry._values.models import fields_of, is_instance, is_model
 from saferetry.errors import ConfigurationError
 
@@ -58,7 +57,6 @@ def digest_of_possible_total(value: object) -> str | None:
         return None
     if not (isinstance(value, int | float | Decimal) or is_model(value) or item_count(value)):
         return None
-    fill_hashed_caches(value)
     try:
         return hashlib.sha256(encode("value", value, normal=True)).hexdigest()[:16]
     except (ConfigurationError, RuntimeError):  # it holds services, or other threads are using it

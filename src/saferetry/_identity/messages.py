@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from operator import attrgetter
@@ -14,6 +14,7 @@ from typing import Any
 from saferetry._base.kafka_headers import read_headers
 from saferetry._base.objects import has_key, is_attribute_dict
 from saferetry._driver.topology import namespace_of
+from saferetry._values.models import is_model_class
 from saferetry._values.serialization import SCALAR_TYPES
 
 _PLAIN_TYPES = SCALAR_TYPES | {dict, list, tuple}
@@ -99,7 +100,12 @@ def _fields_to_ask_first(kind: type) -> tuple[str, ...]:
 
     An object is asked for these first. A descriptor, such as that of `post.topic`, may load a
     document. That would happen before the transaction, so the handler would update stale data.
+
+    Models and mappings are the exception. Their stored fingerprints include whatever such a
+    descriptor has cached in them, so it must still run.
     """
+    if (is_model_class(kind) or issubclass(kind, Mapping)) and not is_attribute_dict(kind):
+        return ()
     declared = {name for base in kind.__mro__[:-1] for name in vars(base).copy()}
     may_run_code = not declared.isdisjoint((*MESSAGE_FIELDS, "__getattr__", "__getattribute__"))
     if not may_run_code or kind is SimpleNamespace or is_library_class(kind):

@@ -59,7 +59,7 @@ def is_pydantic_model(value: object) -> bool:
 def is_model(value: object) -> bool:
     """Return whether a value is a Pydantic model or a dataclass instance."""
     kind: type = type(value)
-    return _is_model_class(kind)
+    return is_model_class(kind)
 
 
 @lru_cache(maxsize=1024)
@@ -69,7 +69,8 @@ def is_pydantic_class(kind: type) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _is_model_class(kind: type) -> bool:
+def is_model_class(kind: type) -> bool:
+    """Return whether a class is that of a Pydantic model, or is a dataclass."""
     return is_pydantic_class(kind) or dataclasses.is_dataclass(kind)
 
 
@@ -80,7 +81,7 @@ def is_mere_model_class(kind: type) -> bool:
     Such a value needs none of the other checks of its type.
     """
     return (
-        _is_model_class(kind)
+        is_model_class(kind)
         and native_base_of(kind) is object
         and not issubclass(kind, (Mapping, Enum, UUID))
         and not hasattr(kind, "_type_marker")
