@@ -121,6 +121,17 @@ class RequestTests(SimpleTestCase):
         assert self.client.session["cart"] == ["book", "pen"]
         assert self.client.session[auth.SESSION_KEY] == str(self.customer.pk)
 
+    def test_a_login_that_the_rerun_omits_keeps_a_loaded_session(self):
+        @self.handler
+        def sign_up(request):
+            if not self.runs:  # as after `get_or_create` in an SQL database
+                auth.login(request, self.customer)
+            self.meet_one_conflict()
+
+        self.post(lambda request: request.session["cart"] and sign_up(request))
+        assert self.runs == 2
+        assert self.client.session["cart"] == ["book", "pen"]
+
     def test_a_foreign_key_named_topic_is_loaded_in_the_transaction(self):
         @shop.once(key="post.pk", same=())
         def reply(post):

@@ -81,3 +81,23 @@ async def test_a_callback_still_reaches_its_own_object(service):
     watchdog = Watchdog()
     await done(handle("k", SimpleNamespace(raw_message=make_message({}), beat=watchdog.beat)))
     assert watchdog.beats == 2
+
+
+async def test_a_service_is_neither_copied_nor_replaced(service):
+    class OffsetTracker:
+        seen = 0
+
+        def __deepcopy__(self, memo):
+            pytest.fail("the service was copied")
+
+    @service.once(retry_on=TimeoutError)
+    async def handle(key, delivery):
+        delivery.tracker.seen += 1
+        delivery.bill.total += 5
+        if service.runs == 1:
+            raise TimeoutError
+
+    tracker = OffsetTracker()
+    delivery = SimpleNamespace(raw_message=make_message({}), tracker=tracker, bill=Bill())
+    await done(handle("k", delivery))
+    assert (delivery.tracker, tracker.seen, delivery.bill.total) == (tracker, 2, 105)

@@ -14,7 +14,7 @@ from bson import SON, ObjectId
 from saferetry._driver.topology import namespace_of
 from saferetry._idempotency.reset.changes import ChangeWatch
 from saferetry._idempotency.reset.django_requests import RequestSnapshot, is_django_request
-from saferetry._idempotency.reset.envelopes import is_envelope, own_members
+from saferetry._idempotency.reset.envelopes import is_envelope, save_envelope
 from saferetry._idempotency.reset.object_states import ObjectState
 from saferetry._idempotency.reset.odm import DocumentSnapshot
 from saferetry._identity.canonical import too_deep
@@ -89,9 +89,8 @@ class ArgumentSnapshot:
         self._messages = MessageSnapshot()
         # The function that replaces a message's key or value, with a copy of the original.
         self._payloads: list[tuple[Callable[[object], None], object]] = []
-        # The state of each envelope, and the saved form of their members, both by `id`.
+        # The state of each envelope, and of the data in it, by `id`.
         self._envelopes: dict[int, ObjectState] = {}
-        self._enclosed: dict[int, object] = {}
         self._requests: list[RequestSnapshot] = []
         self._given = dict(arguments)
         self._arguments = {}
@@ -134,7 +133,7 @@ class ArgumentSnapshot:
         self._copier = self._originals.for_its_copies(in_place | self.odm.documents)
         self.odm.restore()
         for state in self._envelopes.values():
-            state.restore(self._fresh_member)
+            state.restore()
         self._messages.restore()
         for replace, saved in self._payloads:
             replace(self._fresh(saved))
@@ -182,21 +181,8 @@ class ArgumentSnapshot:
             return _PlainCopy(self._copier.deep_copy(value))
         saved = self._copy(value)
         if saved is value and id(value) not in self.odm.documents and is_envelope(value):
-            self._save_envelope(value)
+            save_envelope(value, self._envelopes, self.odm.documents)
         return saved
-
-    def _save_envelope(self, envelope: object) -> None:
-        """Save the fields that a user's object has besides its message, each like an argument."""
-        if id(envelope) in self._envelopes:
-            return
-        state = self._envelopes[id(envelope)] = ObjectState.of(envelope)
-        for member in own_members(envelope, state):
-            # Unlike a payload, a model here may be a service that other calls are using.
-            save = self._save if is_model(member) else self._save_payload
-            self._enclosed[id(member)] = save(member)
-
-    def _fresh_member(self, member: object) -> object:
-        return self._fresh(self._enclosed[id(member)]) if id(member) in self._enclosed else member
 
     def _save_items(self, container: _Container) -> None:
         saved: Any

@@ -6,10 +6,8 @@ therefore reset in place. The rest of the request stays, because its body can be
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from saferetry._base.objects import CONTAINERS, dict_of
-from saferetry._idempotency.reset.object_states import ObjectState
+from saferetry._idempotency.reset.object_states import ObjectState, add_states
 from saferetry._values.models import is_instance
 
 _ATTRIBUTES = ("user", "_cached_user", "_acached_user", "session", "_messages")
@@ -33,35 +31,24 @@ class RequestSnapshot:
         attributes = dict_of(request)
         self._attributes = attributes
         self._saved = {name: attributes[name] for name in _ATTRIBUTES if name in attributes}
-        self._states = _states_of(self._saved.values())
-        is_loaded = "_session_cache" in dict_of(self._saved.get("session"))
-        self._key_to_load = None if is_loaded else self._session_key()
+        self._states: dict[int, ObjectState] = {}
+        add_states(self._states, self._saved.values(), _is_part)
+        self._original_key = self._session_key()
 
     def restore(self) -> None:
         """Reset the request, unless that could lose the session's data."""
-        if self._key_to_load and self._session_key() not in (None, self._key_to_load):
+        if self._session_key() not in (None, self._original_key):
             # `login` has moved the data to a new key. If sessions are stored outside MongoDB, the
             # rollback has not moved it back, and the old key would load an empty session.
             return
         for name in _ATTRIBUTES:
             self._attributes.pop(name, None)
         self._attributes.update(self._saved)
-        for state in self._states:
+        for state in self._states.values():
             state.restore()
 
     def _session_key(self) -> object:
         return getattr(self._saved.get("session"), "session_key", None)
-
-
-def _states_of(roots: Iterable[object]) -> list[ObjectState]:
-    states: dict[int, ObjectState] = {}
-    pending = list(roots)
-    while pending:
-        part = pending.pop()
-        if id(part) not in states and _is_part(part):
-            states[id(part)] = ObjectState.of(part)
-            pending += states[id(part)].members()
-    return list(states.values())
 
 
 def _is_part(value: object) -> bool:

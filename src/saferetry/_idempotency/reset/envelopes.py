@@ -1,18 +1,24 @@
 """Recognises an envelope: a user's object that counts as a Kafka message, and may hold more.
 
 It has a message in `raw_message`, or a message's six fields. Like any message it is not copied,
-because it may refer to its consumer. Its other fields are therefore reset one by one.
+because it may refer to its consumer. Its other fields are therefore reset in place, with the
+containers and models in them. Any other member may be a service, and is left alone.
 """
 
 from __future__ import annotations
 
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Container
+from types import SimpleNamespace
 from typing import Any
 
-from saferetry._idempotency.reset.object_states import ObjectState
+from saferetry._base.objects import CONTAINERS
+from saferetry._idempotency.reset.object_states import ObjectState, add_states
 from saferetry._identity.messages import is_library_class, message_of, unwrap
 from saferetry._identity.polled_batch import is_wrapped_batch
-from saferetry._values.models import is_instance
-from saferetry._values.serialization import LEAF_TYPES
+from saferetry._values.models import is_instance, is_model
+
+_DATA_CLASSES = (*CONTAINERS, Counter, OrderedDict, defaultdict, SimpleNamespace)
 
 
 def is_envelope(value: Any) -> bool:
@@ -29,14 +35,25 @@ def is_envelope(value: Any) -> bool:
     return value.__class__ is kind and (unwrap(value) is not value or not callable(value.topic))
 
 
-def own_members(envelope: object, state: ObjectState) -> list[object]:
-    """Return the mutable data in an envelope, without what is saved as part of its message."""
+def save_envelope(
+    envelope: object, states: dict[int, ObjectState], saved_elsewhere: Container[int]
+) -> None:
+    """Add the states of an envelope and of the data in it, except for its message's key and value.
+
+    Args:
+        envelope: the object to save.
+        states: receives the states, by `id`. Envelopes that share a member save it only once.
+        saved_elsewhere: the `id` of each object that the caller resets in another way.
+    """
     message = message_of(envelope)
     parts = () if message is None else (unwrap(envelope), message.key, message.value)
-    return [
-        member
-        for member in state.members()
-        if type(member) not in LEAF_TYPES
-        and not callable(member)  # the copy of a callback, such as `ack`, would act on a copy
-        and id(member) not in map(id, parts)
-    ]
+    of_message = set(map(id, parts))
+
+    def is_own_data(member: object) -> bool:
+        if member is envelope:
+            return True
+        if id(member) in of_message or id(member) in saved_elsewhere:
+            return False
+        return type(member) in _DATA_CLASSES or is_model(member)
+
+    add_states(states, [envelope], is_own_data)

@@ -25,6 +25,7 @@ from saferetry._base.objects import (
     slots_of,
 )
 from saferetry._values.models import is_mere_model_class
+from saferetry._values.serialization import LEAF_TYPES
 
 _read_attribute = object.__getattribute__
 
@@ -113,6 +114,18 @@ class ObjectState:
         elif isinstance(owner, deque):
             owner.clear()
             owner.extend(map(renew, self._items))
+
+
+def add_states(
+    states: dict[int, ObjectState], roots: Iterable[object], is_part: Callable[[object], bool]
+) -> None:
+    """Save, by `id`, the states of the parts among these objects, and of the parts within those."""
+    pending = list(roots)
+    while pending:
+        part = pending.pop()
+        if type(part) not in LEAF_TYPES and id(part) not in states and is_part(part):
+            states[id(part)] = ObjectState.of(part)
+            pending += states[id(part)].members()
 
 
 class StateTable:
