@@ -27,6 +27,7 @@ from saferetry._runtime.signals import stop_on_signals
 from saferetry._transaction.queues import QUEUES
 from saferetry._transaction.watchdog import Watchdog
 from saferetry.kafka import Budget, PollBudget
+from tests.support.srv import SrvName
 from tests.transaction.test_queues import request
 
 
@@ -69,6 +70,13 @@ def session_that_ends_in_the_child_is_not_reused(client):
             fork()
             client.admin.command("ping")
         assert next_session_id(client) != inherited
+
+
+def srv_clients_session_that_ends_in_the_child_is_not_reused(client):
+    _host, port = client.address
+    with MongoClient(SrvName(port).uri) as srv_client:
+        srv_client.admin.command("ping")
+        session_that_ends_in_the_child_is_not_reused(srv_client)
 
 
 def session_that_the_parent_has_not_used_gets_a_new_id(client):
@@ -153,6 +161,7 @@ CASES = (
     pooled_session_is_not_reused,
     async_clients_session_is_not_reused,
     session_that_ends_in_the_child_is_not_reused,
+    srv_clients_session_that_ends_in_the_child_is_not_reused,
     session_that_the_parent_has_not_used_gets_a_new_id,
     closed_client_stays_closed,
     parents_deadline_ends_whichever_thread_notices,

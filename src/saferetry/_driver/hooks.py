@@ -60,9 +60,13 @@ class ClientHooks:
         raise NotImplementedError
 
     def _init_background(self, *args: Any, **kwargs: Any) -> None:
+        # After a fork, the driver replaces the topology once more if it has an SRV name.
+        previous = vars(self).get("_topology")
         super()._init_background(*args, **kwargs)  # type: ignore[misc]  # mixin
         bound_waits(self)
         split_session_pool(self)
+        if previous is not None:
+            reject_sessions_of(previous._session_pool, self)
 
     def _check_for_fork(self: Any) -> None:
         """Replace a topology that another process has opened, as the driver's fork hook would.
@@ -74,9 +78,7 @@ class ClientHooks:
             if self._checked_process_id == os.getpid():
                 return  # another thread came first
             if self._opened and not self._closed and self._topology._pid != os.getpid():
-                inherited_pool = self._topology._session_pool
                 self._init_background()
-                reject_sessions_of(inherited_pool, self)
             self._checked_process_id = os.getpid()
 
     def _get_topology(self: Any) -> Any:
