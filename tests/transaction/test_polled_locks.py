@@ -3,16 +3,17 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from pymongo.errors import DuplicateKeyError
 
 from saferetry import outside_transaction
 from tests.support.driving import done
 
-NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
+NOW = datetime.now(UTC)
 
 
 @pytest.fixture(autouse=True)
 def held_lock(service):
-    service.plain_db.locks.insert_one({"_id": "export", "until": NOON + timedelta(hours=1)})
+    service.plain_db.locks.insert_one({"_id": "export", "until": NOW + timedelta(hours=1)})
 
 
 def warnings(caplog):
@@ -24,18 +25,22 @@ async def look(db, turn):
 
 
 async def take_if_expired(db, turn):
-    now = NOON + timedelta(seconds=turn)
+    now = NOW + timedelta(seconds=turn)
     expired = {"_id": "export", "until": {"$lt": now}}
     await done(db.locks.find_one_and_update(expired, {"$set": {"until": now}}))
 
 
 async def remove_if_expired_and_look(db, turn):
-    await done(db.locks.delete_one({"until": {"$lt": NOON.timestamp() + turn}}))
+    await done(db.locks.delete_one({"until": {"$lt": int(NOW.timestamp()) + turn}}))
     await look(db, turn)
 
 
 async def look_up_another_order(db, turn):
     await done(db.orders.find_one({"_id": turn}))
+
+
+async def count_another_day(db, turn):
+    await done(db.orders.count_documents({"day": NOW - timedelta(days=turn)}))
 
 
 async def look_and_count(db, turn):
@@ -65,7 +70,8 @@ async def test_polling_is_reported_once_with_the_remedy(service, driven_clock, c
 
 
 @pytest.mark.parametrize(
-    ("step", "pause"), [(look_up_another_order, 0.5), (look_and_count, 0.5), (look, 0.2)]
+    ("step", "pause"),
+    [(look_up_another_order, 0.5), (count_another_day, 0.5), (look_and_count, 0.5), (look, 0.2)],
 )
 async def test_progress_or_a_brief_repetition_is_not_reported(
     service, driven_clock, caplog, step, pause
@@ -87,3 +93,17 @@ async def test_a_handler_that_raises_instead_sees_the_release(service):
     await done(export("k"))
 
     assert (service.runs, service.stored()) == (2, ["k"])
+
+
+async def test_a_rejected_insert_needs_no_warning_because_it_sees_the_release(service):
+    @service.once()
+    async def export(key):
+        with pytest.raises(DuplicateKeyError):
+            await service.insert("export", "locks")
+        with outside_transaction():
+            service.plain_db.locks.delete_one({"_id": "export"})
+        await service.insert("export", "locks", owner=key)
+
+    await done(export("k"))
+
+    assert service.stored("owner", "locks") == ["k"]

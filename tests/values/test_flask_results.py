@@ -54,7 +54,7 @@ def test_nothing_is_reported_outside_a_request(service, caplog):
     assert warnings(caplog) == []
 
 
-@pytest.mark.parametrize("result", [("order", True), ("order", 3), (), [DECLINED, 402]])
+@pytest.mark.parametrize("result", [("order", True), ("order", 250), (), [DECLINED, 402]])
 def test_other_results_are_not_reported(service, caplog, result):
     assert client_of(handler_that_returns(service, result)).post("/a").json == list(result)
     assert warnings(caplog) == []

@@ -138,8 +138,8 @@ class Attempt:
             if loses_writes:  # Python prints no traceback, and the exit status may be 0
                 self._on_undone_writes(exc)
                 _log.warning(
-                    "%s: ended by sys.exit; its writes were rolled back. To keep them, return "
-                    "from the handler and exit after the call",
+                    "%s: ended by sys.exit; its writes were rolled back. If the handler itself "
+                    "exits, return from it instead, and exit after the call",
                     self._work.identity.handler,
                 )
             raise

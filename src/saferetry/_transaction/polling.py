@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from datetime import datetime
+from datetime import UTC, datetime
 
 from saferetry._base import clock
 from saferetry._driver.operation import Operation
@@ -20,6 +20,7 @@ WATCH_AFTER = 1.0  # seconds of an attempt that are not watched, so that a usual
 _MIN_SECONDS = 3.0
 _MIN_REPEATS = 3
 _LOOP_LENGTH = 4  # statements; a library may also remove an expired lock, and look up its owner
+_NEAR_NOW = 15 * 3600.0  # seconds, which covers the local time of any zone
 
 _log = logging.getLogger("saferetry")
 
@@ -76,4 +77,6 @@ def _without_times(value: object) -> object:
         return {name: _without_times(part) for name, part in value.items()}
     if isinstance(value, list):
         return [_without_times(part) for part in value]
-    return None if isinstance(value, datetime | float) else value
+    seconds = value.replace(tzinfo=UTC).timestamp() if isinstance(value, datetime) else value
+    is_now = isinstance(seconds, int | float) and abs(seconds - clock.since_epoch()) < _NEAR_NOW
+    return None if is_now else value

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import cached_property
+from http import HTTPStatus
 from types import NoneType
 from typing import Any
 
@@ -38,7 +39,7 @@ _log = logging.getLogger("saferetry")
 
 _MAX_BYTES_OF_BOTH_FORMS = MAX_DOCUMENT_BYTES - 2**16  # leaves room for the document's other fields
 _INT32_RANGE = range(-(2**31), 2**31)
-_HTTP_STATUSES = range(200, 600)
+_HTTP_STATUSES = frozenset(status for status in HTTPStatus if status > HTTPStatus.OK)
 
 
 @dataclass(slots=True)
