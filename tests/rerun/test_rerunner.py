@@ -58,6 +58,18 @@ def assert_only_reruns(findings, count):
     assert findings == Findings(reruns=[mock.ANY] * count)
 
 
+async def test_an_update_that_happens_to_change_nothing_still_counts(shop, found):
+    milliseconds = iter([1, 2, 3, 3])
+
+    @shop.once()
+    async def place(key):
+        await done(shop.db.orders.insert_one({"at": next(milliseconds)}))
+        await done(shop.db.orders.update_one({}, {"$set": {"at": next(milliseconds)}}))
+
+    await done(place(7))
+    assert_only_reruns(found(), 1)
+
+
 async def test_a_writing_call_runs_twice_and_commits_once(shop, found, kinds):
     @shop.once()
     async def place(key, items):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
@@ -257,3 +258,24 @@ def test_waiting_for_a_handler_in_another_thread_reports_the_deadlock() -> None:
 
     with pytest.raises(OperationFailure, match="in a thread"):
         handle("k")
+
+
+@pytest.mark.parametrize(
+    "write",
+    [lambda c: c.insert_one({"_id": 1}), lambda c: c.update_one({}, {"$set": {"paid": True}})],
+    ids=["rejected insert", "update without a change"],
+)
+async def test_write_that_changes_nothing_uses_the_key_as_on_a_server(in_memory, on_server, write):
+    async def attempts_on(shop):
+        @shop.once()
+        async def pay(key):
+            shop.attempts += 1
+            with suppress(DuplicateKeyError):
+                await done(write(shop.db.orders))
+
+        await done(shop.db.orders.insert_one({"_id": 1, "paid": True}))
+        for _ in range(2):
+            await done(pay("k"))
+        return shop.attempts
+
+    assert await attempts_on(in_memory) == await attempts_on(on_server) == 1

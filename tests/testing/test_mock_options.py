@@ -1,8 +1,12 @@
 """The mock takes the arguments of the production client."""
 
+from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
+from unittest import mock
 
 import pytest
+from bson import Decimal128
+from pymongo.errors import AutoReconnect
 
 from saferetry import App
 from saferetry.testing import MockClient
@@ -43,6 +47,37 @@ def test_codec_options_of_one_database_object_do_not_spread():
     client = MockClient()
     assert client.get_database("shop", codec_options=UUIDS).codec_options == UUIDS
     assert client.shop.codec_options == client.codec_options
+
+
+@pytest.mark.parametrize("codec", [None, UUIDS])
+def test_method_can_be_patched(codec):
+    client = MockClient()
+
+    def orders():
+        return client.get_database("shop", codec_options=codec).orders
+
+    with (
+        mock.patch.object(orders(), "insert_one", side_effect=AutoReconnect),
+        pytest.raises(AutoReconnect),
+    ):
+        orders().insert_one({})
+
+
+def test_value_that_was_read_matches_its_own_document():
+    orders = MockClient(type_registry=DECIMALS).shop.orders
+    orders.insert_one({"total": Decimal128("9.90")})
+    assert orders.count_documents(orders.find_one()) == 1
+
+
+def test_latest_date_can_be_read_in_an_eastern_time_zone():
+    never = datetime(9999, 12, 31, 23, 59, tzinfo=UTC)
+    orders = MockClient(tz_aware=True, tzinfo=timezone(timedelta(hours=2))).shop.orders
+    orders.insert_one({"expires": never})
+    assert orders.find_one()["expires"] == never
+
+
+def test_invalid_option_in_the_uri_is_ignored():
+    assert not MockClient("mongodb://localhost/shop?tz_aware=True").codec_options.tz_aware
 
 
 def test_host_and_port_can_be_positional():

@@ -82,6 +82,23 @@ async def test_wrapper_of_the_real_class_keeps_the_retries_even_in_a_test(
         assert await done(orders.count_documents({})) == 1
 
 
+def test_subclass_in_a_test_is_noticed(api, name, mongod):
+    class OfflineClient(getattr(pymongo, name)):
+        pass
+
+    with mock.patch(f"pymongo.{name}", OfflineClient), pytest.raises(ConfigurationError):
+        api.client(mongod.uri)
+
+
+async def test_replacement_may_itself_create_a_saferetry_client(api, name, mongod):
+    def test_servers_client():
+        return api.client(mongod.uri)
+
+    with mock.patch(f"pymongo.{name}", test_servers_client):
+        client = getattr(pymongo, name)()
+    assert (await done(client.admin.command("ping")))["ok"]
+
+
 def run_program(source, *arguments):
     command = [sys.executable, "-c", textwrap.dedent(source), *arguments]
     process = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any
 from urllib.parse import parse_qsl
 
@@ -28,11 +29,14 @@ _CODEC_FIELDS = {
 
 def codec_from(query: str, keywords: Mapping[str, object]) -> CodecOptions[Any]:
     """Return the codec options of a client with these keywords, and this query in its URI."""
-    fields = {
-        _CODEC_FIELDS[name.lower()]: validate(name, value)[1]
-        for name, value in (*parse_qsl(query.replace(";", "&")), *keywords.items())
-        if name.lower() in _CODEC_FIELDS and value is not None
-    }
+    fields = {}
+    for name, text in parse_qsl(query.replace(";", "&")):
+        if field := _CODEC_FIELDS.get(name.lower()):
+            with suppress(TypeError, ValueError):  # PyMongo ignores an invalid value in a URI
+                _, fields[field] = validate(name, text)
+    for name, value in keywords.items():
+        if value is not None and (field := _CODEC_FIELDS.get(name.lower())):
+            _, fields[field] = validate(name, value)
     return CodecOptions(**fields)
 
 

@@ -7,11 +7,14 @@ replacement is refused only if there is a sign of a test.
 
 from __future__ import annotations
 
+import inspect
 import re
 import sys
 from functools import partial
 from pathlib import Path
+from traceback import walk_stack
 
+from saferetry._driver.hooks import ClientHooks
 from saferetry.errors import ConfigurationError
 
 _TEST_MODULE = re.compile(r"mock|conftest|tests|test_\w+")
@@ -35,9 +38,18 @@ def _is_mock(replacement: object, driver_class: type) -> bool:
         return _is_mock(replacement.func, driver_class)
     if wrapped := getattr(replacement, "__wrapped__", None):
         return _is_mock(wrapped, driver_class)
-    if driver_class in getattr(replacement, "__mro__", ()):
+    bases = getattr(replacement, "__mro__", ())
+    if replacement is driver_class or ClientHooks in bases or _is_running(replacement):
         return False
+    if driver_class in bases:  # a test's subclass may choose another server, or forbid any
+        return _is_from_test_code(replacement)
     return "mongomock" in sys.modules or _is_from_test_code(replacement)
+
+
+def _is_running(replacement: object) -> bool:
+    """Return whether it is a factory that is itself asking for this client."""
+    code = getattr(replacement, "__code__", None)
+    return any(frame.f_code is code for frame, _ in walk_stack(inspect.currentframe()))
 
 
 def _is_from_test_code(replacement: object) -> bool:

@@ -11,6 +11,7 @@ import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from datetime import datetime
 from typing import Any
 
 import bson
@@ -54,15 +55,32 @@ def checking_values(arguments: list[object], codec: CodecOptions[Any]) -> Iterat
         )
 
 
-def decoded(result: object, codec: CodecOptions[Any] | None) -> object:
-    """Give a document that was read the class, time zone and custom types that the codec names."""
-    if codec is None or not isinstance(result, dict):
-        return result
-    has_custom_types = codec.type_registry != DEFAULT_CODEC_OPTIONS.type_registry
-    if has_custom_types or codec.tzinfo or codec.document_class is not dict:
-        with suppress(*_ENCODING_ERRORS):  # its write has warned, or had other options
-            return bson.decode(bson.encode(result, codec_options=codec), codec)
-    return result
+def decoded(document: Document, codec: CodecOptions[Any], collection: str) -> object:
+    """Give a document that was read the class and the time zone that the codec names.
+
+    Other values stay as mongomock has stored them, because it compares filters with that form.
+    Only saferetry's own documents get the type decoders, because it stores encoded values.
+    """
+    if codec.type_registry.codecs and collection.startswith("saferetry_"):
+        return bson.decode(bson.encode(document, codec_options=codec), codec)
+    is_default = codec.tzinfo is None and codec.document_class is dict
+    return document if is_default else _converted(document, codec)
+
+
+def _converted(value: object, codec: CodecOptions[Any]) -> object:
+    if isinstance(value, datetime) and value.tzinfo and codec.tzinfo:
+        with suppress(OverflowError):  # as for `datetime.max`
+            return value.astimezone(codec.tzinfo)
+    if isinstance(value, list):
+        return [_converted(item, codec) for item in value]
+    if not isinstance(value, dict):
+        return value
+    # mongomock could not insert a `RawBSONDocument` again.
+    is_mutable = hasattr(codec.document_class, "__setitem__")
+    document: Any = codec.document_class() if is_mutable else {}
+    for name, item in value.items():
+        document[name] = _converted(item, codec)
+    return document
 
 
 def warn_of_difference(what: str) -> None:

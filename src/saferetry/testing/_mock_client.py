@@ -107,9 +107,9 @@ class _Adapter(_ObjectProxy):  # type: ignore[misc]  # untyped base
         client = self._self_client
         if isinstance(value, mongomock.MongoClient):
             return client
-        if isinstance(value, Iterator):
+        if _is_iterator(value):
             cursor_class = _AsyncCursor if is_async(client) else _Cursor
-            return cursor_class(value, client, self._codec())
+            return cursor_class(value, client, self._decoded)
         if isinstance(value, mongomock.Collection | mongomock.Database):
             return _Adapter(value, client)
         return value
@@ -120,6 +120,13 @@ class _Adapter(_ObjectProxy):  # type: ignore[misc]  # untyped base
         if is_collection and cast("MockClient", self._self_client)._self_has_codec:  # noqa: SLF001 - a subclass
             return cast("CodecOptions[Any]", self.__wrapped__.codec_options)
         return None
+
+    def _decoded(self, result: object) -> object:
+        """Apply those codec options to a result, if it is a document."""
+        codec = self._codec()
+        if codec is None or not isinstance(result, dict):
+            return result
+        return decoded(result, codec, self.__wrapped__.name)
 
     def _call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         client = self._self_client
@@ -138,7 +145,7 @@ class _Adapter(_ObjectProxy):  # type: ignore[misc]  # untyped base
         compat_hooks.before_memory_call(self._self_client)
         name = method.__name__
         # The arguments are read twice, and `insert_many` takes a generator.
-        args = tuple(list(each) if isinstance(each, Iterator) else each for each in args)
+        args = tuple(list(each) if _is_iterator(each) else each for each in args)
         operation = partial(self._run, method, args, supported_options(kwargs))
         if isinstance(self.__wrapped__, mongomock.Collection):
             namespace = self.__wrapped__.full_name
@@ -177,15 +184,17 @@ class _Adapter(_ObjectProxy):  # type: ignore[misc]  # untyped base
         if name == "find_one" and args and not isinstance(args[0], Mapping):
             values.append({"_id": args[0]})
         with checking_values(values, codec):
-            return decoded(method(*args, **options), codec)
+            return self._decoded(method(*args, **options))
 
 
 class _Cursor(_Adapter):
     """The only adapter with `__next__`, because a handler refuses an iterator as its argument."""
 
-    def __init__(self, wrapped: object, client: AnyClient, codec: CodecOptions[Any] | None) -> None:
+    def __init__(
+        self, wrapped: object, client: AnyClient, decode: Callable[[object], object]
+    ) -> None:
         super().__init__(wrapped, client)
-        self._self_codec = codec
+        self._self_decode = decode
 
     def __enter__(self) -> Self:
         return self
@@ -194,7 +203,7 @@ class _Cursor(_Adapter):
         self.__wrapped__.close()
 
     def __getitem__(self, key: object) -> Any:
-        return decoded(super().__getitem__(key), self._self_codec)
+        return self._decoded(super().__getitem__(key))
 
     def __iter__(self) -> Self:
         return self
@@ -220,8 +229,8 @@ class _Cursor(_Adapter):
         self.__wrapped__.rewind()
         return self
 
-    def _codec(self) -> CodecOptions[Any] | None:
-        return self._self_codec
+    def _decoded(self, result: object) -> object:
+        return self._self_decode(result)
 
     def _documents(self) -> Iterator[Any]:
         while True:
@@ -229,7 +238,7 @@ class _Cursor(_Adapter):
                 document = next(self.__wrapped__, None)
             if document is None:
                 return
-            yield decoded(document, self._self_codec)
+            yield self._decoded(document)
 
 
 class _AsyncCursor(_Cursor):
@@ -264,6 +273,11 @@ class _AsyncCursor(_Cursor):
 
     async def rewind(self) -> Any:
         return super().rewind()
+
+
+def _is_iterator(value: object) -> bool:
+    """Tell an iterator from a test's `MagicMock`, which has `__next__` too."""
+    return isinstance(value, Iterator) and not isinstance(value, mock.NonCallableMock)
 
 
 def _refuse_if_unsupported(

@@ -79,8 +79,15 @@ def new_client(host: str | Sequence[str] | None, port: int | None, options: _Kwa
 
 def with_codec(database: Any, codec: CodecOptions[Any]) -> Any:
     """Return a database with these options. mongomock keeps those of the name's first use."""
+    # Equal options give the same object, so that a test's patch of it reaches the code under test.
+    variants = vars(database).setdefault("_saferetry_variants", [database])
+    for variant in variants:
+        if variant.codec_options == codec:
+            return variant
     database_class: Any = mongomock.Database
-    return database_class(database.client, database.name, database._store, codec_options=codec)  # noqa: SLF001 - mongomock's
+    variant = database_class(database.client, database.name, database._store, codec_options=codec)  # noqa: SLF001 - mongomock's
+    variants.append(variant)
+    return variant
 
 
 def command_name(command: str | Document) -> str:

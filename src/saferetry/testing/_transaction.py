@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from bson import Timestamp
-from pymongo.errors import OperationFailure
+from pymongo.errors import BulkWriteError, OperationFailure, WriteError
 
 from saferetry._base import clock
 from saferetry._base.error_codes import Code, classify
@@ -112,6 +112,7 @@ class _Write:
     documents: Storage
     previous: dict[object, Document | None]  # the changed documents; None for an inserted one
     order: list[object]  # the keys in their earlier order, if it has deleted any
+    counts: bool = True  # as on a server: it had a match or was rejected, even without a change
 
     def current(self) -> dict[object, Document | None]:
         """Return the changed documents as they are now."""
@@ -163,7 +164,7 @@ class MemoryTransaction(Transaction):
         raise self._refusal
 
     def write_count(self, scope: object) -> int:
-        return sum(1 for write in self._writes if scope in write.scopes and write.previous)
+        return sum(1 for write in self._writes if scope in write.scopes and write.counts)
 
     def sent_write_count(self, scope: object) -> int:
         return sum(1 for write in self._writes if scope in write.scopes)
@@ -186,12 +187,18 @@ class MemoryTransaction(Transaction):
     def write(self, documents: Storage, operation: Callable[[], Any]) -> Any:
         """Run an operation that changes these documents, and log what it changed."""
         changes = Changes(documents)
+        is_rejected = False
         try:
             with changes.recording():
                 return operation()
+        except (BulkWriteError, WriteError):
+            is_rejected = True
+            raise
         finally:
             scopes = active_scopes.get() | {self._digest}
-            self._writes.append(_Write(scopes, documents, changes.previous(), changes.order))
+            counts = is_rejected or bool(changes.touched)
+            write = _Write(scopes, documents, changes.previous(), changes.order, counts)
+            self._writes.append(write)
 
     def roll_back_to(self, savepoint: object, error: BaseException | None = None) -> None:
         self.rolled_back.add(savepoint)
