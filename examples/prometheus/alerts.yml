@@ -15,16 +15,19 @@ groups:
 
       # A counter appears with its first event, which `increase` alone would miss. The first line
       # that has a value applies:
-      #   1. The counter says that it is new, so all its events count.
-      #   2. A gap has hidden it, so only the events since then count.
-      #   3. It was not there ten minutes ago, so all its events count.
-      #   4. It was there.
-      # prometheus-client's multiprocess mode exports no creation times. If such a server restarts
-      # at the same address and returns to its old count, the alert can be late or missing.
+      #   1. Its process has restarted, and had recent events before that, which still count.
+      #   2. The counter says that it is new, so all its events count.
+      #   3. A gap has hidden it, so only the events since then count.
+      #   4. It was not there ten minutes ago, so all its events count.
+      #   5. It was there.
+      # prometheus-client's multiprocess mode exports no creation times, and pushed metrics may lack
+      # them too. If such a server restarts at the same address and returns to its old count, the
+      # alert can be late or missing.
       - record: saferetry:events:increase10m
         expr: |
           sum by (instance, kind, app, handler, error) (
-            (saferetry_events_total and saferetry_events_created > time() - 600)
+            (increase(saferetry_events_total[10m]) > saferetry_events_total and resets(saferetry_events_total[10m]) > 0)
+            or (saferetry_events_total and saferetry_events_created > time() - 600)
             or (saferetry_events_total - saferetry:events:before_gap >= 0)
             or (saferetry_events_total unless saferetry_events_total offset 10m)
             or increase(saferetry_events_total[10m])

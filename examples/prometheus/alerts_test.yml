@@ -514,3 +514,17 @@ tests:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 30m
         exp_samples: [{value: 14}]  # all but the two alerts on missing processes
+
+  - name: a restart does not resolve the alert for a lasting fault
+    interval: 1m
+    input_series:
+      - series: up{instance="a"}
+        values: 1x40
+      - series: saferetry_events_total{kind="paused", app="shop", handler="add", instance="a"}
+        values: 1+1x29 1+1x10
+      - series: saferetry_events_created{kind="paused", app="shop", handler="add", instance="a"}
+        values: 0x29 1800x10
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="SaferetryPartitionPaused", alertstate="firing"})
+        eval_time: 31m
+        exp_samples: [{value: 1}]

@@ -284,13 +284,18 @@ def with_callback(
     def call_both(*arguments: object) -> None:
         callback(*arguments)
         if user_callback is not None:
-            try:
-                user_callback(*arguments)
-            except Exception as exc:
-                _note_frames(exc, name)
-                raise
+            call_users_callback(name, user_callback, *arguments)
 
     return {**settings, name: call_both}
+
+
+def call_users_callback(name: str, callback: Callable[..., object], *arguments: object) -> None:
+    """Call the callback of the setting `name`, so that the log can show where it has failed."""
+    try:
+        callback(*arguments)
+    except Exception as exc:
+        _note_frames(exc, name)
+        raise
 
 
 def _note_frames(exc: Exception, callback_name: str) -> None:

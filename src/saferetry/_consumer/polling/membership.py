@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import cast
 
 from saferetry._base import clock
-from saferetry._kafka.clients import with_callback
+from saferetry._kafka.clients import call_users_callback, with_callback
 from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.errors import LastError
 from saferetry._runtime.status import StatusReporter
@@ -86,4 +86,4 @@ class Membership:
         self._unreported_ms += self._interval_ms
         if self._user_callback is not None and 0 < self._user_interval_ms <= self._unreported_ms:
             self._unreported_ms -= self._user_interval_ms
-            self._user_callback(statistics)
+            call_users_callback("stats_cb", self._user_callback, statistics)
