@@ -48,9 +48,10 @@ _OTHER_CLUSTER = _advice(
 )
 _OWN_ASSERTION = _advice(
     "If this test passes without --saferetry-rerun, look for an email, a request or a task that "
-    "each attempt repeats, and move it into an @app.after_commit function. Also look for a change "
-    "to a cache, a global or an object from before the call. If the test only counts something "
-    "harmless, such as lookups or log lines, the handler is correct.",
+    "each attempt repeats, and move it into an @app.after_commit function. A worker makes such "
+    "calls, and in a test saferetry.testing.drain does. Also look for a change to a cache, a "
+    "global or an object from before the call. If the test only counts something harmless, such "
+    "as lookups or log lines, the handler is correct.",
     _EFFECTS,
     _MEMORY,
     _CORRECT_TESTS,
