@@ -110,7 +110,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Some tests run scripts from the same directory.
 HAS_ROOM_IN_MEMORY = $(shell grep -qs ' /dev/shm .*noexec' /proc/mounts || \
 	df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 > 8 * 1024 * 1024')
-pytest check-tests compose test-kafka test-slices test-rolling compare tables: export TMPDIR ?= $(if $(HAS_ROOM_IN_MEMORY),/dev/shm,/tmp)
+pytest check-tests compose test-kafka test-slices test-rolling compare tables coverage: export TMPDIR ?= $(if $(HAS_ROOM_IN_MEMORY),/dev/shm,/tmp)
 
 export KAFKA_VERSION
 ifdef MONGODB
