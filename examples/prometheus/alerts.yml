@@ -15,7 +15,7 @@ groups:
 
       # A counter appears with its first event, which `increase` alone would miss. The first line
       # that has a value applies:
-      #   1. Its process has restarted, and had recent events before that, which still count.
+      #   1. Its process has restarted, so what the counter had gained before that counts too.
       #   2. The counter says that it is new, so all its events count.
       #   3. A gap has hidden it, so only the events since then count.
       #   4. It was not there ten minutes ago, so all its events count.

@@ -2,10 +2,12 @@
 
 import contextvars
 import threading
+from collections import OrderedDict
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 
 import pytest
+from bson import SON
 
 from saferetry.testing import make_message
 from tests.support.driving import done
@@ -98,6 +100,39 @@ async def test_a_service_is_neither_copied_nor_replaced(service):
             raise TimeoutError
 
     tracker = OffsetTracker()
-    delivery = SimpleNamespace(raw_message=make_message({}), tracker=tracker, bill=Bill())
+    delivery = SimpleNamespace(raw_message=make_message({}), tracker=tracker, bill=Bill(lock=None))
     await done(handle("k", delivery))
     assert (delivery.tracker, tracker.seen, delivery.bill.total) == (tracker, 2, 105)
+
+
+async def rerun_once(service, change, **fields):
+    @service.once(retry_on=TimeoutError)
+    async def handle(key, delivery):
+        if service.runs == 1:
+            change()
+            raise TimeoutError
+
+    await done(handle("k", SimpleNamespace(raw_message=make_message({}), **fields)))
+    assert service.runs == 2
+
+
+@pytest.mark.parametrize("holds", ["lock", "database"])
+async def test_a_dataclass_that_is_a_service_keeps_the_changes_of_others(service, holds):
+    @dataclass
+    class Pool:
+        free: list
+        resource: object
+
+    pool = Pool(["a", "b"], threading.Lock() if holds == "lock" else service.db)
+    await rerun_once(service, pool.free.pop, pool=pool)
+    assert pool.free == ["a"]
+
+
+@pytest.mark.parametrize("kind", [OrderedDict, SON])
+async def test_a_mapping_gets_its_items_back_in_their_order(service, kind):
+    prices = kind(book=5, pen=1)
+    if kind is OrderedDict:
+        prices.move_to_end("book")
+    before = list(prices.items())
+    await rerun_once(service, lambda: prices.pop("pen"), prices=prices)
+    assert list(prices.items()) == before

@@ -12,13 +12,18 @@ from collections.abc import Container
 from types import SimpleNamespace
 from typing import Any
 
+from bson import SON
+
 from saferetry._base.objects import CONTAINERS
+from saferetry._driver.topology import namespace_of
 from saferetry._idempotency.reset.object_states import ObjectState, add_states
-from saferetry._identity.messages import is_library_class, message_of, unwrap
+from saferetry._identity.messages import is_consumer, is_library_class, message_of, unwrap
 from saferetry._identity.polled_batch import is_wrapped_batch
 from saferetry._values.models import is_instance, is_model
+from saferetry._values.serialization import LEAF_TYPES
 
-_DATA_CLASSES = (*CONTAINERS, Counter, OrderedDict, defaultdict, SimpleNamespace)
+_CONTAINER_CLASSES = (*CONTAINERS, Counter, OrderedDict, defaultdict, SON)
+_CONCURRENCY_MODULES = ("_queue", "_thread", "asyncio", "queue", "threading")
 
 
 def is_envelope(value: Any) -> bool:
@@ -54,6 +59,18 @@ def save_envelope(
             return True
         if id(member) in of_message or id(member) in saved_elsewhere:
             return False
-        return type(member) in _DATA_CLASSES or is_model(member)
+        kind = type(member)
+        if kind is SimpleNamespace or is_model(member):
+            return not any(map(_belongs_to_service, ObjectState.of(member).members()))
+        return kind in _CONTAINER_CLASSES or issubclass(kind, tuple)
 
     add_states(states, [envelope], is_own_data)
+
+
+def _belongs_to_service(member: object) -> bool:
+    """Return whether a model that holds this is probably shared with other threads or tasks."""
+    kind = type(member)
+    if kind in LEAF_TYPES:
+        return False
+    is_for_concurrency = str(kind.__module__).partition(".")[0] in _CONCURRENCY_MODULES
+    return is_for_concurrency or is_consumer(member) or namespace_of(member) is not None

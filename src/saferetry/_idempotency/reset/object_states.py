@@ -62,7 +62,9 @@ class ObjectState:
         """Return the present state of any object."""
         items: Any = ()
         kind = type(owner)  # unlike `isinstance`, this does not evaluate a lazy proxy
-        if issubclass(kind, dict):
+        if issubclass(kind, OrderedDict):  # which has an order of its own
+            items = dict(OrderedDict.items(owner))
+        elif issubclass(kind, dict):
             items = dict(dict.items(owner))
         elif issubclass(kind, CONTAINERS):
             items = items_of(owner)
