@@ -165,6 +165,24 @@ async def test_call_may_be_repeated_with_the_object_that_its_handler_has_modifie
         await done(place("k", other))
 
 
+async def test_call_may_be_repeated_with_a_model_in_which_its_handler_has_put_an_array(service):
+    class Array(list):
+        __hash__ = None
+
+        def __eq__(self, other):
+            raise ValueError("the truth value of an array is ambiguous")
+
+    @service.once()
+    async def handle(key, basket):
+        basket.items = Array([2])
+        await service.insert(key)
+        return "stored"
+
+    basket = Basket([1])
+    assert [await done(handle("k", basket)) for _ in range(2)] == ["stored", "stored"]
+    assert service.runs == 1
+
+
 async def test_handler_may_leave_what_cannot_be_compared_in_its_argument(service):
     @service.once()
     async def place(key, order):

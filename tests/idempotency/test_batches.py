@@ -1,6 +1,7 @@
 """`@app.once()` with the messages of one poll: each takes effect once, however they are grouped."""
 
 import json
+import socket
 import threading
 import time
 import weakref
@@ -21,10 +22,11 @@ from pymongo import UpdateOne
 from pymongo.errors import BulkWriteError
 
 from saferetry import App, Failure
+from saferetry._demo.frames import read_frame
 from saferetry._identity import names
 from saferetry.errors import ConfigurationError, KeyReusedError
 from saferetry.testing import MockClient, deliver_twice, make_message
-from tests.support import eventually, fail_command
+from tests.support import PATIENCE, Fault, eventually, fail_command
 from tests.support.clock import stopped_clock
 from tests.support.driving import done
 from tests.support.handlers import HandlerError
@@ -227,6 +229,37 @@ async def test_result_survives_a_commit_that_only_the_records_confirm(service, a
     ):
         assert await done(write(messages(0, 1))) == 2
     assert (service.runs, counts(service)) == (1, once_each(0, 1))
+
+
+async def test_result_is_that_of_the_attempt_whose_commit_arrives_late(
+    service, admin, driven_clock
+):
+    commits = []
+
+    def withhold_first_commit(command, frame):
+        if command != "commitTransaction" or service.runs > 1:
+            return None
+        if not commits:
+            driven_clock.advance(31)  # no time is left to repeat it
+        commits.append(frame)
+        return Fault("cut")
+
+    def deliver_first_commit():
+        with socket.create_connection(("127.0.0.1", service.proxy.port), PATIENCE) as connection:
+            connection.sendall(commits[-1])
+            assert read_frame(connection).is_ok_reply
+
+    @service.once(None)
+    async def write(batch):
+        if service.runs == 2:
+            deliver_first_commit()
+        await count(service, batch)
+        return f"attempt {service.runs}"
+
+    service.proxy.follow(withhold_first_commit)
+    with fail_command(admin, app_name=service.app.name, commands=["killSessions"], errorCode=2):
+        assert await done(write(messages(0, 1))) == "attempt 1"
+    assert (service.runs, counts(service)) == (2, once_each(0, 1))
 
 
 async def test_failure_commits_nothing_of_the_batch(service):

@@ -164,14 +164,30 @@ async def test_error_says_when_the_write_may_be_sent_again(service, sharded):
     assert contents(service.plain_db.c)[0]["b"] == {}
 
 
+async def test_later_command_that_cannot_be_encoded_does_not_hide_the_outcome(service, sharded):
+    requests = [
+        upsert({"$set": {"b.x": 1}})(),
+        upsert({"$unset": {"b.x": 1}})(),
+        delete(object())(),
+    ]
+    service.proxy.arm(command="update")
+    with pytest.raises(AutoReconnect, match=r"rolled back.*may not be safe"):
+        await done(sharded.bulk_write(requests))
+    assert service.stored("b") == [{}]
+
+
 def plan(statements, *histories):
-    writes = [WriteOperation("update", Namespace("d", "c"), each) for each in statements]
+    writes = [
+        WriteOperation("update" if "u" in each else "insert", Namespace("d", "c"), each)
+        for each in statements
+    ]
     chains = chains_by_key(keys_of(writes, DEFAULT_CODEC_OPTIONS))
     found = [History(executed, set()) for executed in histories]
     return plan_for_pieces(writes, chains, found, DEFAULT_CODEC_OPTIONS)
 
 
 SET = {"q": {"k": 1}, "u": {"$set": {"a": 1}}}
+INSERT = {"_id": 7, "k": 1}
 
 
 @pytest.mark.parametrize(
@@ -201,6 +217,26 @@ def test_gap_is_not_resent_after_a_statement_whose_condition_it_would_have_chang
     assert plan([close, charge], {1})[0].statement == close
     with pytest.raises(UnsettledGapError):
         plan([close, {**charge, "q": {"k": 1, "open": True}}], {1})
+
+
+def test_insert_is_resent_unchanged_after_another_with_the_same_key():
+    first = {"_id": 6, "k": 1}
+    assert plan([first, INSERT, SET], {1})[0].statement == first
+
+
+@pytest.mark.parametrize(
+    "statements",
+    [
+        [{**SET, "upsert": True}, INSERT],
+        [{**SET, "q": {"k": 1, "_id": {"$gt": 5}}}, INSERT],
+        [SET, {"k": 1}],
+    ],
+    ids=["upsert", "condition on _id", "_id left to the server"],
+)
+def test_gap_is_resent_after_an_insert_only_if_it_can_spare_the_new_document(statements):
+    assert plan([SET, INSERT], {1})[0].statement["q"] == {"k": 1, "_id": {"$ne": 7}}
+    with pytest.raises(UnsettledGapError):
+        plan(statements, {1})
 
 
 def test_plan_does_not_outlive_evidence_that_was_rolled_back():

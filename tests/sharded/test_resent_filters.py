@@ -123,6 +123,24 @@ async def test_alternatives_for_one_id_get_through_without_the_find_privilege(
     assert (service.stored("n"), service.proxy.hits) == ([7], 1)
 
 
+async def test_filters_that_come_to_share_a_document_are_not_resent_again(service, shard):
+    def add_editor():
+        service.plain_db.c.update_one({"k": 1}, {"$push": {"editors": "ann"}})
+
+    def choose_fault(command, frame):
+        is_write = command == "update" and b"title" in frame and b"stmtIds" not in frame
+        return next(lost_replies, None) if is_write else None
+
+    shard("c")
+    service.plain_db.c.insert_one({**ARTICLE, "editors": ["bob"]})
+    ann, bob = ({"_id": 1, "k": 1, "editors": editor} for editor in ("ann", "bob"))
+    lost_replies = iter([Fault("close"), Fault("close", on_hit=add_editor)])
+    service.proxy.follow(choose_fault)
+    with pytest.raises(AutoReconnect, match="rolled back on its shard"):
+        await done(service.db.c.bulk_write([assign(ann, title="draft"), assign(bob, title="new")]))
+    assert (service.stored("title"), service.proxy.hits) == (["new"], 2)
+
+
 async def test_one_id_is_noticed_beside_a_filter_without_any(service, sharded):
     service.plain_db.c.insert_one(ARTICLE)
     requests = [

@@ -122,6 +122,22 @@ async def test_calls_for_other_documents_go_on(service):
     await asyncio.gather(*calls)
 
 
+@pytest.mark.usefixtures("endless_turns")
+async def test_write_to_a_list_of_ids_waits_behind_a_call_for_one_of_them(service):
+    @service.once()
+    async def increment_both(key):
+        await done(service.db.totals.update_many({"_id": {"$in": ["b", "a"]}}, INCREMENT))
+
+    with locked_elsewhere(service):
+        calls = await queue_up(service, counting(service), [0])
+        calls.append(await start(service, lambda: increment_both(1)))
+        await asyncio.to_thread(eventually, lambda: queued() > 1)
+        filters = [command["updates"][0]["q"] for command in service.log.commands("update")]
+    await asyncio.gather(*calls)
+    assert all(each == {"_id": "a"} for each in filters)
+    assert service.stored("n", "totals") == [1, 2]
+
+
 async def test_waiting_call_holds_no_locks(service):
     @service.once()
     async def second(key):
