@@ -61,6 +61,7 @@ DUPLICATE = Case(lambda db: db.c.insert_many([{"_id": 1}, {"_id": 1}]))
 CAPPED = Case(lambda db: db.capped.insert_one({}))
 SERIES = Case(lambda db: db.series.insert_one({"at": datetime.now(UTC)}))
 LISTING = Case(lambda db: db.list_collection_names())
+MISSING_INDEX = Case(lambda db: db.c.find_one(hint="dropped"))
 COMMAND = Case(lambda db: db.command("ping"), TransactionUsageError)
 
 # By the beginning of a row, the errors of that kind.
@@ -83,6 +84,7 @@ TOPIC = {
     ],
     "What saferetry refuses": [COMMAND],
     "What [the server forbids": [CAPPED],
+    "[A missing index]": [MISSING_INDEX],
     "Any other exception": [OWN, DUPLICATE],
 }
 # By what happens beside a healthy partition, and what happens to the worker's only one.
@@ -133,6 +135,8 @@ def create_collection_for(case, service):
         service.plain_db.create_collection("capped", capped=True, size=4096)
     elif case is SERIES:
         service.plain_db.create_collection("series", timeseries={"timeField": "at"})
+    elif case is MISSING_INDEX:
+        service.plain_db.create_collection("c")
 
 
 def result_of(call, case):
