@@ -326,6 +326,24 @@ async def test_writes_outside_are_neither_premature_nor_repeated(
     assert [each["offset"] for each in audit] == sorted({0, 1, 2} - {taken})
 
 
+async def test_a_finally_block_does_not_write_outside_after_a_rejected_write(service):
+    service.plain_db.c.insert_one({"_id": 0})
+
+    async def work(offset):
+        outcome = "duplicate"
+        try:
+            with suppress(DuplicateKeyError):
+                await service.insert(offset)
+                outcome = "inserted"
+            await done(service.db.c.find_one())
+        finally:
+            with outside_transaction():
+                await service.insert(outcome, "audit")
+
+    await consume(service, work, 1)
+    assert service.stored(collection="audit") == ["duplicate"]
+
+
 @sync_only
 async def test_threads_share_the_buffer(service):
     def count_up(_number):

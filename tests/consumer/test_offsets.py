@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 from bson import decode, encode
 from confluent_kafka import KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
+from pymongo import WriteConcern
 
 from saferetry import App, MongoClient
 from saferetry._consumer.polling.commits import OffsetCommitter
@@ -148,6 +150,33 @@ def test_batch_is_discarded_when_a_concurrent_consumer_has_processed_it(
 
     shop.consume(app)
     assert shop.effects == []
+
+
+def test_batch_stops_at_a_conflict_with_a_consumer_that_has_processed_it(
+    shop: Shop, monkeypatch
+) -> None:
+    monkeypatch.setattr("saferetry._transaction.transaction._SLOW_STATEMENT", -math.inf)
+    shop.db.totals.insert_one({"n": 0})
+    shop.produce(range(1))
+    app = shop.app()
+    finished = []
+
+    def process_elsewhere() -> None:
+        durable = shop.db.with_options(write_concern=WriteConcern("majority"))
+        durable.totals.update_one({}, {"$set": {"n": 1}})
+        durable.saferetry_progress.update_one({"next": 0}, {"$set": {"next": 1}})
+
+    @app.topic(shop.name)
+    def add(message) -> None:
+        database = app.client[shop.db.name]
+        database.totals.find_one({"_id": "absent"})  # fixes the snapshot
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(process_elsewhere).result()
+        database.totals.update_one({}, {"$inc": {"n": 1}})
+        finished.append(message.offset())
+
+    shop.consume(app)
+    assert (finished, shop.db.totals.distinct("n")) == ([], [1])
 
 
 def test_stored_state_does_not_grow_with_the_number_of_messages(shop: Shop) -> None:

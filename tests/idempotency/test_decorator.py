@@ -1,5 +1,6 @@
 """The `App.once` decorator, and the errors raised for invalid configuration or usage."""
 
+import copy
 import inspect
 import pickle
 import threading
@@ -20,6 +21,42 @@ from tests.support.sessions import entered
 @App("test_decorator").once(key="key")
 def at_module_level(key: str, amount: int = 0) -> None:
     """Say what it does."""
+
+
+class Accounts:
+    @App("test_decorator").once(key="key")
+    def credit(self, key: str) -> None: ...
+
+
+def test_function_of_a_method_is_copied_like_any_other():
+    function = Accounts().credit.__func__
+    assert copy.deepcopy(function) is function
+
+
+def test_method_taken_from_its_class_has_no_function_to_unwrap():
+    assert not hasattr(Accounts.credit, "__func__")
+    assert not hasattr(Accounts().credit.__func__, "__func__")
+
+
+def test_method_that_another_descriptor_binds_is_copied_with_its_key():
+    client = MockClient()
+
+    class Traced:
+        def __init__(self, function):
+            self.function = function
+
+        def __get__(self, instance, owner):
+            return self.function.__get__(instance, owner)
+
+    class Ledger:
+        @Traced
+        @App(random_name("app"), client).once(key="key")
+        def book(self, key):
+            client.shop.entries.insert_one({})
+
+    for _ in range(2):
+        copy.copy(Ledger().book)("k")
+    assert client.shop.entries.count_documents({}) == 1
 
 
 def test_decorated_function_keeps_its_metadata_and_can_be_pickled():

@@ -170,6 +170,14 @@ async def test_rejected_calls_stop_retrying_until_one_gets_through(service, monk
     assert len(service.stored()) == len(KEYS) + 1
 
 
+async def test_paced_call_retries_by_itself_if_no_other_gets_through(service, monkeypatch):
+    monkeypatch.setattr("saferetry._retry.pacing._UNPACED_CALLS", 0)
+    shorten_backoff(monkeypatch, 0, "PACED_CALL")
+    with failing(service, "insert", errorCode=LOCK_TIMEOUT, times=3):
+        await done(inserting_handler(service)("k"))
+    assert len(service.stored()) == 1
+
+
 def report_overdue_call():
     RetryLog().warn_if_overdue(AutoReconnect(), 1, started=0.0)
 

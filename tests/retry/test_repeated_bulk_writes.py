@@ -227,6 +227,13 @@ async def test_documents_that_keep_their_generated_ids_may_be_inserted_again(sto
     await assert_refused(store, lambda: orders.insert_many([{"sku": 1}, {"sku": 2}]))
 
 
+async def test_raw_document_without_an_id_does_not_repeat_one_that_had_an_id(store: Store) -> None:
+    order = {"state": "imported"}
+    orders = await fail_after_sending(store, lambda c: c.insert_many([dict(order)]))
+    await done(orders.insert_many([RawBSONDocument(bson.encode(order))]))
+    assert store.direct.count_documents(order) == 2
+
+
 async def test_single_write_and_successful_bulk_may_be_repeated(store: Store) -> None:
     orders = await fail_after_sending(store, lambda c: c.update_one({"_id": 0}, INCREMENT))
     await done(orders.update_one({"_id": 0}, INCREMENT))

@@ -11,14 +11,14 @@ import pytest
 from pymongo import InsertOne, WriteConcern
 from pymongo.errors import OperationFailure, PyMongoError
 
-from saferetry import outside_transaction
+from saferetry import App, outside_transaction
 from saferetry._transaction.commit import TransactionCommitter
 from saferetry._transaction.queues import QUEUES
 from saferetry.errors import TransactionUsageError
 from saferetry.testing import deliver_twice, feed_async
-from tests.support import PATIENCE, eventually, fail_command
+from tests.support import PATIENCE, Mongod, eventually, fail_command, random_name
 from tests.support.driving import done
-from tests.support.service import async_only
+from tests.support.service import async_only, sync_only
 
 REMEDY = r"saferetry\.outside_transaction\(\)"
 INCREMENT = ({"_id": 1}, {"$inc": {"n": 1}})
@@ -184,6 +184,29 @@ async def test_the_handler_makes_way_for_a_write_to_a_document_that_it_has_locke
     assert f"{service.plain_db.name}.stock" in warnings_in(caplog, "lock of the handler")[0]
 
 
+@sync_only
+@pytest.mark.usefixtures("impatient")
+async def test_the_handler_makes_way_from_a_nested_call_on_another_cluster(service, caplog):
+    with Mongod() as other:
+        client = service.api.client(other.uri.replace("/?", "/billing?"))
+
+        @App(random_name("app"), client).once(key="key")
+        @service.api.function
+        async def bill(key):
+            with outside_transaction(), pymongo.timeout(PATIENCE):
+                await done(service.db.stock.update_one(*INCREMENT))
+
+        @service.once()
+        async def handle(key):
+            await done(service.db.stock.update_one(*INCREMENT))
+            await done(bill(key))
+
+        await done(handle("k"))
+        await done(client.close())
+    assert (service.stored("n", "stock"), service.runs) == ([2], 1)
+    assert warnings_in(caplog, "lock of the handler")
+
+
 SLOW_WRITES = {
     "$merge": lambda db: db.c.aggregate([{"$merge": {"into": "audit"}}]),
     "$merge into what was read": lambda db: db.c.aggregate([{"$merge": "stock"}]),
@@ -225,6 +248,18 @@ async def test_a_slow_write_that_needs_none_of_its_locks_leaves_the_handler_alon
     with slowed(service, 600):
         await done(busy_reader(service, write)("k"))
     assert service.runs == 1
+    assert not warnings_in(caplog, "lock of the handler")
+
+
+@pytest.mark.usefixtures("impatient")
+async def test_a_slow_write_before_the_first_statement_leaves_the_handler_alone(service, caplog):
+    @service.once()
+    async def handle(key):
+        with outside_transaction():
+            await done(service.db.stock.update_one(*INCREMENT))
+
+    with slowed(service, 600):
+        await done(handle("k"))
     assert not warnings_in(caplog, "lock of the handler")
 
 

@@ -146,3 +146,15 @@ async def test_unreleased_sessions_are_forgotten_once_the_server_has_ended_them(
         kill_later(service.client, session)
         driven_clock.advance(50)
     assert list(state_of(service.client).unreleased) == sessions[1:]
+
+
+async def test_failed_release_is_repeated_only_after_a_backoff(service, admin, driven_clock):
+    await service.insert("connected")
+    kill_later(service.client, Binary.from_uuid(uuid4()))
+    with fail_command(admin, app_name=service.app.name, commands=["killSessions"], errorCode=262):
+        for number in range(3):
+            await service.insert(number)
+    assert service.log.sends("killSessions") == 1
+    driven_clock.advance(60)
+    await service.insert("later")
+    assert service.log.sends("killSessions") == 2

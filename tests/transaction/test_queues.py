@@ -414,3 +414,11 @@ def test_forked_process_does_not_wait_for_its_parents_calls():
         os._exit(0 if is_granted else 1)
     QUEUES.withdraw(held)
     assert os.waitpid(child, 0)[1] == 0
+
+
+def test_only_the_latest_backoffs_are_remembered(queues, monkeypatch):
+    monkeypatch.setattr("saferetry._transaction.queues._MAX_LEVELS", 2)
+    turns = [request(queues, document) for document in "abc"]
+    for turn in turns:
+        queues.backoff_level(turn, was_too_short=True)
+    assert [queues.backoff_level(turn, was_too_short=False) for turn in turns] == [1, 2, 2]

@@ -19,6 +19,11 @@ UNDEFINED_ORDER: dict[str, list[Any]] = {
     "sorted groups": [SETS, BY_ID],
     "renamed": [SETS, {"$project": {"all.names": "$tags"}}],
     "unwound": [SETS, BY_ID, {"$unwind": "$tags"}],
+    "an absent set": [
+        {"$limit": 2},
+        {"$lookup": {"from": "c", "pipeline": [SETS, {"$match": {"_id": 9}}], "as": "sets"}},
+        {"$unwind": {"path": "$sets", "preserveNullAndEmptyArrays": True}},
+    ],
     "$push of groups": [COUNTS, {"$group": {"_id": None, "all": {"$push": "$_id"}}}],
     "ties": [COUNTS, {"$sort": {"n": -1}}],
     "$sortByCount": [{"$sortByCount": "$tag"}],
@@ -47,6 +52,14 @@ CHANGES: dict[str, tuple[list[Any], Any]] = {
     ),
     "a sorted $push": (
         [RANKS, BY_RANK, {"$group": {"_id": None, "all": {"$push": "$_id"}}}],
+        SWAP_RANKS,
+    ),
+    "an order whose key is overwritten by an index": (
+        [
+            {"$group": {"_id": "$tag", "rank": {"$max": "$rank"}, "g": {"$addToSet": "$g"}}},
+            BY_RANK,
+            {"$unwind": {"path": "$g", "includeArrayIndex": "rank"}},
+        ],
         SWAP_RANKS,
     ),
     "an order whose key is hidden": ([RANKS, BY_RANK, {"$project": {"_id": 1}}], SWAP_RANKS),

@@ -433,6 +433,24 @@ def test_a_step_that_changes_no_variable_uses_a_generator(run_twice, generate, i
         run_twice(Record(rows), lambda job: next(job.content))
 
 
+def test_an_unused_iterator_may_be_too_long_to_have_a_length(run_twice):
+    serial_numbers = (str(number) for number in iter(range(2**128)))
+
+    assert run_twice(Record(serial_numbers), lambda _: "done") == ["done", "done"]
+
+
+def test_a_partly_read_file_that_fails_to_go_back_is_not_read_on(run_twice):
+    class ForwardOnly(io.BytesIO):
+        def seek(self, *_position):
+            raise OSError("the source does not accept ranges")
+
+    file = ForwardOnly(b"header\nfirst\nsecond\n")
+    file.readline()
+
+    with pytest.raises(TransactionUsageError, match="its ForwardOnly"):
+        run_twice(Service(file=file), lambda importer: importer.file.readline())
+
+
 def test_a_generator_that_has_not_started_is_left_alone(run_twice):
     assert run_twice(Record(looping([1, 2])), lambda _: "done") == ["done", "done"]
 
@@ -483,6 +501,14 @@ ROWS = pytest.mark.parametrize("row", [dict, Record, Row])
 def test_one_file_among_many_rows_is_rewound(run_twice, path, row):
     with path.open("rb") as file:
         rows = [row(content=[file if number == 60 else None]) for number in range(150)]
+
+        assert run_twice(Record(rows), lambda _: file.read()) == [SMALL, SMALL]
+
+
+@pytest.mark.parametrize("entries", [7_000, 15_000], ids=["with its keys", "by its length"])
+def test_a_file_is_rewound_among_rows_that_are_too_large_to_check(run_twice, path, entries):
+    with path.open("rb") as file:
+        rows = [[file], dict.fromkeys(range(entries)), *range(100)]
 
         assert run_twice(Record(rows), lambda _: file.read()) == [SMALL, SMALL]
 
