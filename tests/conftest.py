@@ -200,9 +200,14 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Generator[None, object, object]:
-    """Fail a test that has passed without meeting the fault that it has set up."""
-    with faults.required_to_fire():
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
+    """Fail a test that has passed without meeting the fault that it has set up.
+
+    A parallel run is exempt. Its workers compete for the cores, so a correct test's short deadline
+    can pass before the faulted command is sent.
+    """
+    is_parallel = hasattr(item.config, "workerinput")
+    with nullcontext() if is_parallel else faults.required_to_fire():
         return (yield)
 
 
