@@ -101,7 +101,7 @@ PYTEST = $(BIN)/pytest $(PARALLEL)
 # The make 3.81 of macOS cannot keep the output of two jobs apart, so it runs them in turn.
 SIDE_BY_SIDE := $(if $(filter output-sync,$(.FEATURES)),--jobs 2 --output-sync=recurse)
 CLIENT_TESTS := tests/test_client.py tests/driver tests/retry/test_lost_replies.py \
-	tests/retry/test_explicit_sessions.py tests/transaction/test_replay.py
+	tests/retry/test_explicit_sessions.py tests/transaction/test_replay.py tests/rerun/test_rerunner.py
 
 # Without cached bytecode, each of the tests' child processes would compile the library again.
 unexport PYTHONDONTWRITEBYTECODE

@@ -14,6 +14,8 @@ from saferetry._transaction import context
 
 _STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
+# These carry every operation, and may be installed anywhere, as by `pip install --target`.
+_CLIENT_PACKAGES = frozenset({"bson", "gridfs", "mongomock", "pymongo", "saferetry", "wrapt"})
 # The frames beyond these modules are those of the handler's caller, or of whatever runs the loop.
 _BOUNDARIES = (context.__name__, "asyncio.events")
 
@@ -58,7 +60,7 @@ class LineFinder:
     def _is_applications(self, frame: FrameType) -> bool:
         package = _package_of(_module_of(frame))
         file = PurePath(frame.f_code.co_filename)
-        if package == "saferetry" or file.name.startswith("<"):  # generated code has no file
+        if package in _CLIENT_PACKAGES or file.name.startswith("<"):  # generated code has no file
             return False
         is_library = _INSTALLED.intersection(file.parts) or file.is_relative_to(_STANDARD_LIBRARY)
         return package == self._package or not is_library
