@@ -94,6 +94,7 @@ def may_have_been_applied(error: BaseException) -> bool:
     A call in a `finally` or `except` block can fail while the error of a write is being handled.
     Its error is then True if the write's is. However, it can be False if the write has succeeded,
     was cancelled or used a plain PyMongo client, or if you have caught the write's error earlier.
+    Python can also lose the link to the write's error in async code and between threads.
     Therefore, never repeat a write together with its clean-up.
 
     Motor hides who has called it. Under an ODM on Motor, such as ODMantic's `AIOEngine`, the answer

@@ -33,7 +33,7 @@ from tests.support import PATIENCE, CommandLog, eventually, hold_updates, random
 from tests.support.driving import done
 from tests.support.encryption import ALGORITHM, auto_encryption, client_encryption
 from tests.support.interception import temporary_interception
-from tests.support.service import sync_only
+from tests.support.service import async_only, sync_only
 from tests.support.timeouts import short_socket_timeout
 
 __all__ = ["temporary_interception"]
@@ -505,6 +505,28 @@ async def test_clean_up_that_replaces_a_writes_error_has_no_proof(store, absent)
         assert may_have_been_applied(error)
         assert may_have_been_applied(copy.copy(error))
         assert not says_nothing_was_sent(error)
+    assert not may_have_been_applied(await error_of(partial(charge, absent)))
+
+
+@async_only
+@pytest.mark.both_runners
+@pytest.mark.parametrize("name", OTHER_CALLS)
+async def test_clean_up_that_a_failed_future_ends_has_no_proof(store, absent, name):
+    """From Python 3.12 on, a timeout of the driver's wait for a server ends it like this."""
+    client = absent.database.client
+    select = client._select_server
+    client._select_server = lambda *args, **kwargs: asyncio.create_task(select(*args, **kwargs))
+
+    async def charge(orders):
+        try:
+            await orders.update_many({}, INCREMENT)
+        finally:
+            await OTHER_CALLS[name](absent)
+
+    store.proxy.arm(command="update")
+    error = await error_of(partial(charge, store.orders()), ServerSelectionTimeoutError)
+    assert may_have_been_applied(copy.copy(error))
+    assert not says_nothing_was_sent(error)
     assert not may_have_been_applied(await error_of(partial(charge, absent)))
 
 

@@ -7,20 +7,28 @@ from __future__ import annotations
 
 from saferetry._base.steps import Steps, T
 from saferetry._base.tracebacks import chain_of
-from saferetry.errors import _CHANGED_NOTHING, may_have_been_applied
+from saferetry.errors import _CHANGED_NOTHING, _hides_a_write, may_have_been_applied
 
 # The beginning of the note for an operation that was never sent, and its end if there is proof.
 NO_CONNECTION = "saferetry: there was no connection"
 NOTHING_SENT = ", so nothing was sent."
 
 
-def record_outcome(error: Exception, *, has_changed_nothing: bool) -> None:
-    """Store what is known about an operation. All that an error has ended must have the proof."""
+def record_outcome(
+    error: Exception, *, has_changed_nothing: bool, callers_error: BaseException | None = None
+) -> None:
+    """Store what is known about an operation. All that an error has ended must have the proof.
+
+    `callers_error` was being handled when the operation began. It may not be in the error's chain
+    yet: after asyncio has thrown an exception into a task, a coroutine cannot see what its callers
+    are handling, and Python chains the two errors only when the new one reaches that caller.
+    """
     if not has_changed_nothing:
         withdraw_proof(error)  # its cause may be that of an inner read, such as of a key vault
     attributes = vars(error)
     attributes[_CHANGED_NOTHING] = has_changed_nothing and attributes.get(_CHANGED_NOTHING, True)
-    if may_have_been_applied(error):  # by its chain, which a pickled copy would lose
+    # A pickled copy loses the chain, so the error itself must carry the chain's answer.
+    if may_have_been_applied(error) or _hides_a_write(callers_error, seen=set()):
         _withdraw_own_proof(error)
 
 

@@ -34,19 +34,23 @@ def has_changed_nothing(operation: Operation) -> bool:
 
 def with_outcome(operation: Operation, steps: Steps[T]) -> Steps[T]:
     """Run an operation's steps, and store in their error whether the call has changed nothing."""
+    callers_error = sys.exception()
     try:
         return (yield from steps)
     except PyMongoError as exc:
-        record_outcome(exc, has_changed_nothing=has_changed_nothing(operation))
+        has_proof = has_changed_nothing(operation)
+        record_outcome(exc, has_changed_nothing=has_proof, callers_error=callers_error)
         raise
 
 
 def select_for_unacknowledged_bulk(select: Callable[[], Any]) -> Steps[Any]:
     """Select the server for a bulk write with `w=0`, which is no `Operation`, before it is sent."""
+    callers_error = sys.exception()
     try:
         return (yield select)
     except PyMongoError as exc:
-        record_outcome(exc, has_changed_nothing=not _is_in_compound_call())
+        has_proof = not _is_in_compound_call()
+        record_outcome(exc, has_changed_nothing=has_proof, callers_error=callers_error)
         raise
 
 
