@@ -76,6 +76,9 @@ class _RetryingClientMixin(ClientHooks):
         @with_parameters_of(_DriverClient.__init__)
         @handles_secrets
         def __init__(self, *args: Any, saferetry: Settings | None = None, **kwargs: Any) -> None:
+            # Not in `__new__`, which would change how an argument that holds a client is copied.
+            is_async = isinstance(self, _AsyncDriverClient)
+            refuse_if_mocked(_AsyncDriverClient if is_async else _DriverClient)
             require(
                 isinstance(saferetry, Settings | None),
                 "MongoClient(saferetry=...) takes saferetry.Settings(retry_ms=...)",
@@ -255,7 +258,6 @@ class MongoClient(_RetryingClientMixin, _DriverClient[_DocumentType]):  # type: 
                 _deprecated.warn("mongomock.patch", "saferetry.testing.MockClient")
                 mock = pymongo.MongoClient(*args, **kwargs)
                 return _deprecated.load("clients").wrap(mock, saferetry)
-            refuse_if_mocked(_DriverClient)
             return super().__new__(cls)
 
 
@@ -272,14 +274,6 @@ class AsyncMongoClient(_RetryingClientMixin, _AsyncDriverClient[_DocumentType]):
     if TYPE_CHECKING:
 
         async def __aenter__(self) -> Self: ...
-
-    else:
-
-        @with_parameters_of(_DriverClient.__init__)
-        @handles_secrets
-        def __new__(cls, *args: Any, saferetry: Settings | None = None, **kwargs: Any) -> Any:  # noqa: ARG004, D102
-            refuse_if_mocked(_AsyncDriverClient)
-            return super().__new__(cls)
 
 
 def require_own_client(client: object, subject: str) -> None:

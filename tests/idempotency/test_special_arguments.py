@@ -14,6 +14,7 @@ import pymongo
 import pytest
 from werkzeug.local import LocalProxy
 
+import saferetry
 from tests.idempotency.test_unchanged_objects import Plain, run_thrice
 from tests.support.driving import done
 
@@ -232,6 +233,18 @@ async def test_a_service_that_holds_the_event_loop_prints_no_error(monkeypatch):
     shared = Plain(loop=asyncio.get_running_loop())
 
     assert run_thrice(lambda given: given is shared, shared) == [True] * 3
+    gc.collect()
+    assert printed == []
+
+
+async def test_an_async_client_that_holds_the_event_loop_prints_no_error(monkeypatch):
+    printed = []
+    monkeypatch.setattr("sys.unraisablehook", printed.append)
+    async with saferetry.AsyncMongoClient(connect=False) as client:
+        client.loop = asyncio.get_running_loop()  # as each lock does once a task has waited for it
+        shared = Plain(orders=client.shop.orders)
+
+        assert run_thrice(lambda given: given is shared, shared) == [True] * 3
     gc.collect()
     assert printed == []
 
