@@ -4,6 +4,7 @@ The same seed gives the same values in any process with the same PYTHONHASHSEED.
 at run time, and different ones have the same name.
 """
 
+import copy
 import dataclasses
 import datetime as dt
 import enum
@@ -11,6 +12,7 @@ import ipaddress
 import threading
 from collections import OrderedDict, defaultdict, deque, namedtuple
 from collections.abc import Callable
+from contextlib import suppress
 from decimal import Decimal
 from fractions import Fraction
 from functools import cached_property
@@ -63,6 +65,17 @@ class Kind(NamedTuple):
 
     annotation: Any
     draw: Callable[[], Any]
+
+
+def can_be_default(value):
+    """A dataclass needs a hashable class, and Pydantic copies a value whose hash fails."""
+    if type(value).__hash__ is None:
+        return False
+    for use in (hash, copy.deepcopy):
+        with suppress(TypeError, AttributeError):  # an unsuitable member, or a deleted field
+            use(value)
+            return True
+    return False
 
 
 class Values:
@@ -231,13 +244,12 @@ class Values:
     def _default_for(self, kind):
         """Return the options of a field: none, a default, or a factory."""
         default = kind.draw()
-        is_hashable = type(default).__hash__ is not None
         return self.random.choice(
             (
                 {},
                 {},
                 {"default": None},
-                {"default": default} if is_hashable else {},
+                {"default": default} if can_be_default(default) else {},
                 {"default_factory": kind.draw},
                 {"default_factory": self.random.choice((list, dict, lambda: 1, self._uuid))},
             )
