@@ -11,7 +11,7 @@ import pytest
 
 # These test the runners themselves, threads against tasks, or what is bound to each driver.
 _RUNNER_MATTERS = (
-    "tests/base/deadline/test_operations.py",
+    "tests/retry/deadlines/test_operations.py",
     "tests/driver/",
     "tests/retry/test_explicit_sessions.py",
     "tests/retry/test_lost_replies.py",

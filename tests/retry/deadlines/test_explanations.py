@@ -7,7 +7,7 @@ from pymongo import UpdateOne
 from pymongo.errors import PyMongoError
 
 from saferetry.kafka import Budget, PollBudget
-from tests.base.deadline.outages import SHORT, expires, outage, recover, set_poll_limits
+from tests.retry.deadlines.outages import SHORT, expires, outage, recover, set_poll_limits
 from tests.support.driving import done
 
 REMEDIES = {

@@ -6,7 +6,7 @@ import pytest
 from pymongo.errors import AutoReconnect
 
 from saferetry.kafka import Budget, PollBudget
-from tests.base.deadline.outages import SHORT, expires, outage, recover, set_poll_limits
+from tests.retry.deadlines.outages import SHORT, expires, outage, recover, set_poll_limits
 from tests.support import Fault
 from tests.support.driving import done
 

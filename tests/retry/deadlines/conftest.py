@@ -17,3 +17,8 @@ def forget_poll_budget() -> Iterator[None]:
     """Keep a budget that a test has started from limiting the later tests of this thread."""
     yield
     current_poll.set(None)
+
+
+@pytest.fixture
+def short_backoff() -> None:
+    """Keep the real backoff, which the parent folder's fixture of this name would shorten."""

@@ -11,7 +11,7 @@ from pymongo.errors import PyMongoError
 from saferetry._base.deadline import active_deadline
 from saferetry.errors import ConfigurationError
 from saferetry.kafka import Budget
-from tests.base.deadline.outages import FAULTS, SHORT, TOO_LONG, expires, outage, recover
+from tests.retry.deadlines.outages import FAULTS, SHORT, TOO_LONG, expires, outage, recover
 from tests.support.clock import shorten_backoff
 from tests.support.driving import done
 from tests.support.handlers import HandlerError

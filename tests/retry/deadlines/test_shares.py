@@ -9,7 +9,7 @@ from pymongo.errors import PyMongoError
 from saferetry._base import clock
 from saferetry._retry.deadlines.call_deadline import deadline_for
 from saferetry.kafka import Budget, PollBudget
-from tests.base.deadline.outages import expires, outage, recover
+from tests.retry.deadlines.outages import expires, outage, recover
 from tests.support import PATIENCE, fail_command
 from tests.support.clock import shorten_backoff
 from tests.support.driving import done
