@@ -263,18 +263,18 @@ compare: kafka mongod
 		$(BIN)/pytest -m history -rfEP tests/compatibility/comparison
 
 chaos: kafka mongod
-	$(BIN)/python -m tests.chaos --messages $(or $(MESSAGES),20000) \
+	$(BIN)/python -m tests.suites.chaos --messages $(or $(MESSAGES),20000) \
 		$(if $(MODES),--modes $(MODES)) $(if $(PROTOCOLS),--protocols $(PROTOCOLS))
 
 chaos-outbox: kafka mongod
-	$(BIN)/python -m tests.chaos.outbox --messages $(or $(MESSAGES),20000) --topology $(TOPOLOGY) \
+	$(BIN)/python -m tests.suites.chaos.outbox --messages $(or $(MESSAGES),20000) --topology $(TOPOLOGY) \
 		--brokers $(or $(BROKERS),1) --rounds $(or $(ROUNDS),1) $(if $(MODES),--modes $(MODES))
 
 chaos-leaderless: kafka mongod
-	$(BIN)/python -m tests.chaos.leaderless --commits $(or $(COMMITS),100)
+	$(BIN)/python -m tests.suites.chaos.leaderless --commits $(or $(COMMITS),100)
 
 chaos-lag: kafka mongod
-	$(BIN)/python -m tests.chaos.rollbacks --messages $(or $(MESSAGES),2000) --topology $(TOPOLOGY) \
+	$(BIN)/python -m tests.suites.chaos.rollbacks --messages $(or $(MESSAGES),2000) --topology $(TOPOLOGY) \
 		--rounds $(or $(ROUNDS),1) $(if $(MODES),--modes $(MODES))
 
 # The tests that need a core to themselves have a second pass. A choice in PYTEST_ARGS runs wholly in that one.
@@ -359,14 +359,14 @@ campaign campaign-long: $(VENV)/.dev
 	PYTHONPATH=$@ $(BIN)/python -c 'import pymongo; print("PyMongo", pymongo.version)'
 
 campaign:
-	$(BIN)/python -m tests.campaign --seed $(SEED) --records $(or $(RECORDS),4000) --faults $(or $(FAULTS),0) \
+	$(BIN)/python -m tests.suites.campaign --seed $(SEED) --records $(or $(RECORDS),4000) --faults $(or $(FAULTS),0) \
 		--topology $(TOPOLOGY) --nodes $(NODES)
 
 # One line for each server in the table at the end.
 campaign-long:
 	rm -f .out/campaign-*.txt; mkdir -p .out
 	status=0; for run in $(VERSIONS:%=%/1) 8.0/3; do \
-		LAB_MONGOD= LAB_MONGODB_SERIES=$${run%/*} $(BIN)/python -m tests.campaign --seed $(SEED) \
+		LAB_MONGOD= LAB_MONGODB_SERIES=$${run%/*} $(BIN)/python -m tests.suites.campaign --seed $(SEED) \
 			--faults $(or $(FAULTS),20000) --nodes $${run#*/} > .out/campaign-$${run%/*}-$${run#*/}.txt || status=1; \
 	done; tail -qn1 .out/campaign-*.txt; exit $$status
 
@@ -380,29 +380,29 @@ endif
 	git archive $* src | tar -x -C $(@D)
 
 rollbacks: mongod
-	$(BIN)/python -m tests.campaign.rollbacks --seed $(SEED) --rollbacks $(or $(ROLLBACKS),100) \
+	$(BIN)/python -m tests.suites.campaign.rollbacks --seed $(SEED) --rollbacks $(or $(ROLLBACKS),100) \
 		--topology $(TOPOLOGY) $(if $(MAX_LAG),--max-lag $(MAX_LAG))
 
 tables: mongod
-	$(BIN)/pytest -m whole_table tests/sharded tests/never_worse $(PYTEST_ARGS)
+	$(BIN)/pytest -m whole_table tests/suites/sharded tests/suites/never_worse $(PYTEST_ARGS)
 
 model: mongod
 	$(BIN)/python -m tests.retry.model --seed $(SEED) $(if $(CASES),--cases $(CASES))
 
 mutants: $(VENV)/.dev
-	$(BIN)/python -m tests.campaign.mutants $(if $(SINCE),--since $(SINCE))
+	$(BIN)/python -m tests.suites.campaign.mutants $(if $(SINCE),--since $(SINCE))
 
 soak: soak-client soak-worker
 
 soak-client: $(VENV)/.dev
-	$(BIN)/python -m tests.campaign.soak $(or $(RECORDS),1000000)
+	$(BIN)/python -m tests.suites.campaign.soak $(or $(RECORDS),1000000)
 
 soak-worker: kafka mongod
-	$(BIN)/python -m tests.campaign.worker_soak --minutes $(or $(MINUTES),30)
+	$(BIN)/python -m tests.suites.campaign.worker_soak --minutes $(or $(MINUTES),30)
 
 # The suite is downloaded with pip and never changed.
 driver-suite: $(VENV)/.dev
-	$(BIN)/python -m tests.driver_suite $(FILES)
+	$(BIN)/python -m tests.suites.driver_suite $(FILES)
 
 CLONE_TAG = git -c advice.detachedHead=false clone --quiet --depth 1 --branch $*
 
@@ -421,7 +421,7 @@ suites: | $(BEANIE) $(MONGOENGINE) $(ODMANTIC)
 	.out/suites/bin/python -m pip install $(PIP_OPTIONS) --editable '.[lab]' $| \
 		asgi-lifespan async-asgi-testclient blinker 'fastapi<0.130' httpx inline-snapshot pillow 'pydantic[email]' \
 		pydantic-extra-types pydantic-settings pytest pytest-asyncio python-dateutil pytz time-machine uvicorn
-	.out/suites/bin/python -m tests.ecosystem.odm_suites $|
+	.out/suites/bin/python -m tests.suites.ecosystem.odm_suites $|
 
 bench: $(VENV)/.dev
 	$(BIN)/python -m benchmarks.client

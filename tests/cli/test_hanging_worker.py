@@ -6,8 +6,8 @@ from http.client import HTTPConnection
 
 import pytest
 
-from tests.chaos.stacks import stacks_of
 from tests.cli.project import NO_KAFKA, NO_MONGODB, get, project
+from tests.suites.chaos.stacks import stacks_of
 
 __all__ = ["project"]
 

@@ -27,10 +27,10 @@ from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
 from saferetry._demo.mongod import Mongod
-from tests.chaos.fleet import Fleet
-from tests.chaos.harness import Damage, is_balanced
-from tests.chaos.numbering import Numbering
 from tests.consumer.worker import MODES
+from tests.suites.chaos.fleet import Fleet
+from tests.suites.chaos.harness import Damage, is_balanced
+from tests.suites.chaos.numbering import Numbering
 from tests.support.broker import Broker, uses_embedded_broker
 from tests.support.faults import allow_unfired
 from tests.support.proxy import Fault, Proxy

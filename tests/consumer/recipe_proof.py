@@ -23,8 +23,8 @@ from confluent_kafka import Consumer, ConsumerGroupState, KafkaError, KafkaExcep
 from confluent_kafka.admin import MemberDescription
 from pymongo.database import Database
 
-from tests.chaos.fleet import Fleet
-from tests.chaos.harness import Damage
+from tests.suites.chaos.fleet import Fleet
+from tests.suites.chaos.harness import Damage
 from tests.support import Fault, Proxy, eventually, fail_command
 from tests.support.broker import Broker
 from tests.support.faults import allow_unfired

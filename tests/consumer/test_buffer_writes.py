@@ -1,4 +1,4 @@
-"""`@app.topic(buffer_writes=True)`. tests/equivalence compares it with unbuffered runs at large."""
+"""`@app.topic(buffer_writes=True)`. tests/suites/equivalence compares it with unbuffered runs."""
 
 import asyncio
 import contextvars

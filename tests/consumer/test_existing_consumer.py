@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.chaos.harness import Damage
 from tests.consumer.recipe_proof import PROGRAMS, Outcome, RecipeRun
+from tests.suites.chaos.harness import Damage
 
 pytestmark = [pytest.mark.apache_kafka, pytest.mark.timeout(600)]
 

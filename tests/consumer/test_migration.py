@@ -13,7 +13,7 @@ import pytest
 from confluent_kafka import Consumer, Message
 
 from saferetry.errors import ConfigurationError
-from tests.chaos.traffic import Traffic
+from tests.suites.chaos.traffic import Traffic
 from tests.support import eventually
 from tests.support.shop import Shop, consumer_settings
 

@@ -3,7 +3,7 @@
 Usage: `python -m tests.driver.fork_cases URI`. It prints the name of each case that passes.
 
 Only the process id changes here, because a real fork in C can hang while other threads run.
-`tests/ecosystem/test_uwsgi.py` has real forks.
+`tests/suites/ecosystem/test_uwsgi.py` has real forks.
 """
 
 from __future__ import annotations

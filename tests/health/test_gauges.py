@@ -15,8 +15,8 @@ from saferetry.errors import SafeRetryError
 from tests.cli.inspected import REFERENCE
 from tests.cli.runner import run_cli
 from tests.cli.test_status import add_handler, paste, produce, status
+from tests.suites.test_queries import BALLAST, PAST, excess, profiled
 from tests.support import PATIENCE, eventually, fail_command
-from tests.test_queries import BALLAST, PAST, excess, profiled
 
 
 def letters(gauge, shop):

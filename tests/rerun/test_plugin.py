@@ -47,7 +47,7 @@ import runpy, sys
 def test_events(monkeypatch):
     monkeypatch.syspath_prepend({root!r})
     monkeypatch.setattr(sys, "argv", ["", "after", "2026-01-01T10:00"])
-    runpy.run_module("tests.ecosystem.adoption")
+    runpy.run_module("tests.suites.ecosystem.adoption")
     assert "mongomock" not in sys.modules
 """
 

@@ -17,7 +17,7 @@ _RUNNER_MATTERS = (
     "tests/retry/test_lost_replies.py",
     "tests/runtime/",
     "tests/test_client.py",
-    "tests/test_tracebacks.py",
+    "tests/suites/test_tracebacks.py",
     "tests/transaction/test_commit.py",
     "tests/transaction/test_leaving_the_transaction.py",
     "tests/transaction/test_outside_transaction.py",

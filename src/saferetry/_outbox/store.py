@@ -89,8 +89,8 @@ class OutboxStore(Destination):
     """One app's part of the outbox. Thread-safe.
 
     No query may read documents that it neither returns nor counts, because postponed and parked
-    calls, and those of unknown functions, can pile up. `tests/test_queries.py` checks this for all
-    of saferetry's collections.
+    calls, and those of unknown functions, can pile up. `tests/suites/test_queries.py` checks this
+    for all of saferetry's collections.
 
     Attributes:
         app: the app's name.

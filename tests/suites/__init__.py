@@ -1,0 +1,1 @@
+"""The campaigns, and the other suites that test several packages together."""

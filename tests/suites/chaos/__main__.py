@@ -1,0 +1,33 @@
+"""Pass messages through consumer, broker and MongoDB faults, for each mode and group protocol."""
+
+import argparse
+import itertools
+import sys
+
+from tests.suites.chaos.deployment import run_consumers
+from tests.suites.chaos.modes import MODES
+from tests.suites.chaos.rollout import SHUTDOWN_TIMEOUT
+from tests.support.shop import GROUP_PROTOCOLS
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.suites.chaos", description=__doc__)
+    parser.add_argument("--messages", type=int, default=20_000, help="at least so many in each run")
+    parser.add_argument("--modes", nargs="+", choices=MODES, default=MODES)
+    parser.add_argument("--protocols", nargs="+", choices=GROUP_PROTOCOLS, default=GROUP_PROTOCOLS)
+    parser.add_argument(
+        "--shutdown-timeout", type=float, default=SHUTDOWN_TIMEOUT, help="2 makes the run fail"
+    )
+    args = parser.parse_args()
+    passed = True
+    for mode, protocol in itertools.product(args.modes, args.protocols):
+        report, rollout = run_consumers(
+            mode, protocol, args.messages, shutdown_timeout=args.shutdown_timeout
+        )
+        print(f"{mode}, {protocol} protocol, {report}\n  {rollout}", flush=True)
+        passed = passed and report.passed and rollout.passed
+    return 0 if passed else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

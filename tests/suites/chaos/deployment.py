@@ -1,0 +1,59 @@
+"""The consumer's chaos run, on three Apache Kafka brokers and a replica set of three."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from pymongo import MongoClient
+
+from tests.suites.chaos import faults
+from tests.suites.chaos.harness import Harness, Report
+from tests.suites.chaos.rollout import (
+    HANDLER_SECONDS,
+    SHUTDOWN_TIMEOUT,
+    Rollout,
+    RolloutReport,
+    Service,
+)
+from tests.support.broker import Broker
+from tests.support.kraft import KraftCluster
+from tests.support.replica_set import ReplicaSet
+
+# The same timeouts as the brokers set under the consumer protocol.
+_CLASSIC_TIMEOUTS = {"session.timeout.ms": 6_000, "heartbeat.interval.ms": 500}
+
+
+def run_consumers(
+    mode: str,
+    protocol: str,
+    messages: int,
+    handler_seconds: float = HANDLER_SECONDS,
+    shutdown_timeout: float = SHUTDOWN_TIMEOUT,
+) -> tuple[Report, RolloutReport]:
+    """Start the servers, and pass at least `messages` messages through every fault."""
+    cluster = KraftCluster(3)
+    settings: dict[str, Any] = {"bootstrap.servers": cluster.address, "group.protocol": protocol}
+    if protocol == "classic":
+        settings |= _CLASSIC_TIMEOUTS
+    with (
+        TemporaryDirectory(prefix="saferetry-chaos-") as folder,
+        Broker(cluster) as kafka,
+        ReplicaSet(proxied=False) as servers,
+        MongoClient[Any](servers.uri, w="majority") as client,
+    ):
+        workload = Service(mode, settings, servers.uri, client, Path(folder))
+        workload.shutdown_timeout = shutdown_timeout
+        rollout = Rollout(handler_seconds)
+        schedule = [
+            rollout,  # first, so that no aftermath of another fault is blamed on it
+            faults.kill_consumer,
+            *faults.rolling_restart(cluster),
+            partial(faults.kill_broker, cluster),
+            partial(faults.kill_primary, servers),
+            faults.suspend_consumer,
+        ]
+        report = Harness(kafka, workload, Path(folder)).run(messages, schedule)
+        return report, rollout.report(Path(folder))

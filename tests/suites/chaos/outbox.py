@@ -1,0 +1,150 @@
+"""Pass messages from a topic through MongoDB and the outbox to a topic, under faults."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from pymongo import MongoClient
+
+from tests.suites.chaos import faults, outbox_faults
+from tests.suites.chaos.forwarding import Forwarding
+from tests.suites.chaos.harness import Damage, Fault, Harness, Report
+from tests.suites.chaos.modes import MODES
+from tests.suites.chaos.outbox_worker import (
+    AFTER_COMMIT,
+    BEFORE_COMMIT,
+    BEFORE_TRANSACTION,
+    CONTROL,
+)
+from tests.support.broker import Broker
+from tests.support.kafka_distribution import HAS_CONSUMER_PROTOCOL
+from tests.support.kraft import KraftCluster
+from tests.support.replica_set import ReplicaSet
+from tests.support.sharded import ShardedCluster
+
+_MODES = (*MODES, CONTROL)
+_CONSUMER_FAULTS = (faults.kill_consumer, faults.suspend_consumer)
+_RELAY_FAULTS = (
+    partial(outbox_faults.kill_relay, BEFORE_COMMIT),
+    partial(outbox_faults.kill_relay, AFTER_COMMIT),
+    partial(outbox_faults.suspend_relay, BEFORE_TRANSACTION),
+    partial(outbox_faults.suspend_relay, BEFORE_COMMIT),
+)
+
+# librdkafka drops an assignment that takes longer than the heartbeat interval, and then stalls.
+_PATIENT_HEARTBEATS = {"group.consumer.heartbeat.interval.ms": 2_000}
+_CLASSIC_PROTOCOL = {"session.timeout.ms": 6_000, "heartbeat.interval.ms": 500}
+
+# What makes a workload from its mode, Kafka settings and folder, and the faults of its MongoDB.
+_Deployment = Iterator[tuple[Callable[[str, dict[str, Any], Path], Forwarding], list[Fault]]]
+# Passes at least so many messages of a mode through these faults and those of the servers. It
+# returns the report, and the damage that a `read_uncommitted` consumer would have seen.
+Run = Callable[[str, int, Sequence[Fault]], tuple[Report, Damage]]
+
+
+@contextmanager
+def _on_replica_set() -> _Deployment:
+    with (
+        ReplicaSet(proxied=False) as servers,
+        MongoClient[Any](servers.uri, w="majority") as client,
+    ):
+
+        def new_workload(mode: str, kafka: dict[str, Any], folder: Path) -> Forwarding:
+            return Forwarding(mode, kafka, servers.uri, client, folder)
+
+        yield new_workload, [partial(faults.kill_primary, servers)]
+
+
+@contextmanager
+def _on_sharded_cluster() -> _Deployment:
+    with ShardedCluster() as cluster:
+        uri = cluster.uri().replace("//", "//{username}:{password}@".format(**cluster.root_login))
+
+        def new_workload(mode: str, kafka: dict[str, Any], folder: Path) -> Forwarding:
+            workload = Forwarding(mode, kafka, uri, cluster.admin, folder)
+            # Half the partitions write to the shard without the outbox, and commit in two phases.
+            cluster.shard_collection(f"{workload.name}.counters", "_id", split_at=3)
+            cluster.shard_collection(f"{workload.name}.effects", "partition", split_at=3)
+            return workload
+
+        crashes = [partial(outbox_faults.crash_shard, cluster, name) for name in cluster.shards]
+        yield new_workload, [*crashes, partial(outbox_faults.kill_router, cluster)]
+
+
+_TOPOLOGIES = {"replica-set": _on_replica_set, "sharded": _on_sharded_cluster}
+
+
+def _broker_faults(cluster: KraftCluster) -> list[Fault]:
+    crash_all = partial(outbox_faults.crash_all_brokers, cluster)
+    if len(cluster.nodes) == 1:
+        return [crash_all]
+    # Restarting every broker also moves the coordinators of the transactions and the receipts.
+    return [
+        *faults.rolling_restart(cluster),
+        partial(faults.kill_broker, cluster),
+        partial(outbox_faults.lose_last_replica, cluster),
+        crash_all,
+    ]
+
+
+@contextmanager
+def outbox_servers(topology: str, brokers: int = 1, *, is_short: bool = False) -> Iterator[Run]:
+    """Start the servers for any number of runs. In a short one, only a broker is killed."""
+    cluster = KraftCluster(brokers, _PATIENT_HEARTBEATS)
+    # A coordinator's failover can outlast any heartbeat interval. The relay joins no group.
+    uses_new_protocol = HAS_CONSUMER_PROTOCOL and brokers == 1
+    settings = {
+        "bootstrap.servers": cluster.address,
+        "reconnect.backoff.max.ms": 1_000,
+        **({"group.protocol": "consumer"} if uses_new_protocol else _CLASSIC_PROTOCOL),
+    }
+
+    def run(mode: str, messages: int, process_faults: Sequence[Fault]) -> tuple[Report, Damage]:
+        schedule = [*process_faults, *_broker_faults(cluster), *mongodb_faults]
+        if is_short:
+            schedule = [partial(faults.kill_broker, cluster)]
+        with TemporaryDirectory(prefix="saferetry-chaos-") as folder:
+            workload = new_workload(mode, settings, Path(folder))
+            with workload.watching_output(kafka):
+                harness = Harness(kafka, workload, Path(folder))
+                report = harness.run(messages, schedule)
+                return report, workload.verify(harness.traffic.produced, "read_uncommitted")
+
+    with Broker(cluster) as kafka, _TOPOLOGIES[topology]() as (new_workload, mongodb_faults):
+        yield run
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.suites.chaos.outbox", description=__doc__
+    )
+    parser.add_argument("--messages", type=int, default=20_000, help="at least so many in each run")
+    parser.add_argument("--modes", nargs="+", choices=_MODES, default=_MODES)
+    parser.add_argument("--topology", choices=_TOPOLOGIES, default="replica-set")
+    parser.add_argument("--brokers", type=int, choices=(1, 3), default=1)
+    parser.add_argument("--rounds", type=int, default=1, help="runs of each mode")
+    parser.add_argument("--short", action="store_true", help="no fault but one broker's crash")
+    args = parser.parse_args()
+    if args.short and args.brokers == 1:
+        parser.error("--short needs --brokers 3")
+    passed = True
+    with outbox_servers(args.topology, args.brokers, is_short=args.short) as run:
+        for mode in list(args.modes) * args.rounds:
+            is_control = mode == CONTROL
+            process_faults = _CONSUMER_FAULTS if is_control else (*_CONSUMER_FAULTS, *_RELAY_FAULTS)
+            report, uncommitted = run(mode, args.messages, process_faults)
+            print(f"{mode}, {args.topology}, {report}")
+            print(f"  read_uncommitted: {uncommitted}", flush=True)
+            passed = passed and (bool(report.damage) if is_control else report.passed)
+    return 0 if passed else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,71 @@
+"""saferetry's collections work when they are sharded with the commands in the documentation."""
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from saferetry._base.steps import run
+from saferetry._consumer.offsets.store import OffsetMovedError, OffsetStore, offsets_collection
+from tests.support.driving import done
+from tests.support.service import sync_only
+
+PAGE = (Path(__file__).parents[3] / "docs/sharded-clusters.md").read_text(encoding="utf-8")
+
+
+def shard_as_documented(database, *, has_documents=False):
+    if has_documents:
+        for name, key in re.findall(r"db\.(\w+)\.createIndex\((.+)\)", PAGE):
+            database[name].create_index(json.loads(key))
+    for name, key in re.findall(r'sh\.shardCollection\("shop\.(\w+)", (.+)\)', PAGE):
+        database.client.admin.command(
+            "shardCollection", database[name].full_name, key=json.loads(key)
+        )
+
+
+async def test_concurrent_calls_take_effect_once_with_records_on_both_shards(service, cluster):
+    shard_as_documented(service.plain_db)
+    service.plain_db.create_collection("c")
+
+    @service.once()
+    async def handle(key):
+        await done(service.db.c.insert_one({"key": key}))
+        return key
+
+    for key in range(24):
+        assert await service.call_concurrently(handle, key, key) == [key, key]
+
+    assert sorted(service.stored("key")) == list(range(24))
+    for shard in cluster.shard_admins.values():
+        assert shard[service.db.name].saferetry_records.find_one()
+
+
+@sync_only
+async def test_records_from_before_the_sharding_are_honoured(service):
+    @service.once()
+    async def handle(key):
+        await done(service.db.c.insert_one({"key": key}))
+
+    handle("before")
+    shard_as_documented(service.plain_db, has_documents=True)
+    handle("before")
+    handle("after")
+
+    assert service.stored("key") == ["after", "before"]
+
+
+@sync_only
+async def test_only_one_consumer_advances_a_sharded_offset(service):
+    shard_as_documented(service.plain_db)
+    assert service.plain_db.command("collStats", "saferetry_progress")["sharded"]
+    collection = offsets_collection(service.client, service.db.name)
+    owner, rival = (OffsetStore(collection, "cluster", "app", "topic", "id", 0) for _ in range(2))
+
+    for offset in (1, 2):  # an upsert, then an update
+        run(owner.advance(offset))
+        with pytest.raises(OffsetMovedError):
+            run(rival.advance(offset))
+        run(rival.load())
+
+    assert service.stored("next", "saferetry_progress") == [2]

@@ -1,0 +1,64 @@
+"""The caller's own retry of a bulk write that only some shards have applied."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from pymongo import UpdateOne
+from pymongo.errors import PyMongoError
+
+from saferetry import Settings
+from saferetry.errors import RetryRefusedError
+from tests.suites.sharded.test_retryable_writes import (
+    INCREMENT,
+    counters,
+    is_before_8_0,
+    lose_replies,
+    no_primary,
+    orders,
+)
+from tests.support.driving import done
+from tests.support.service import Service
+from tests.support.sharded import ShardedCluster
+
+__all__ = ["orders"]
+
+
+@pytest.mark.parametrize("ordered", [True, False])
+@pytest.mark.parametrize("is_client_bulk", [False, True])
+async def test_bulk_that_one_shard_failed_is_repeated_only_if_idempotent(
+    cluster: ShardedCluster,
+    service: Service,
+    orders: Any,
+    login: dict[str, str],
+    ordered: bool,
+    is_client_bulk: bool,
+) -> None:
+    uri = service.proxy.uri(appName=service.app.name)
+    client = service.api.client(uri, saferetry=Settings(retry_ms=0), **login)
+    collection = client[orders.database.name].orders
+    target = client if is_client_bulk and not is_before_8_0(service) else collection
+
+    async def write(update: dict[str, Any]) -> None:
+        requests = [UpdateOne({"k": k}, update, namespace=orders.full_name) for k in (1, 101)]
+        await done(target.bulk_write(requests, ordered=ordered))
+
+    for update in ({"$max": {"n": 10}}, INCREMENT):
+        with no_primary(cluster, service, times=None), pytest.raises(PyMongoError):
+            await write(update)
+    await write({"$max": {"n": 10}})
+    with pytest.raises(RetryRefusedError):
+        await write(INCREMENT)
+    assert counters(service) == [11, 10]
+
+
+async def test_bulk_that_could_not_be_resent_is_refused(service: Service, orders: Any) -> None:
+    requests = [UpdateOne({"k": 1}, INCREMENT), UpdateOne({"t": 1}, INCREMENT, upsert=True)]
+    lose_replies(service)
+    with pytest.raises(PyMongoError):
+        await done(orders.bulk_write(requests))
+    service.proxy.recover()
+    with pytest.raises(RetryRefusedError):
+        await done(orders.bulk_write(requests))
+    assert counters(service, k=1) == [1]
