@@ -319,8 +319,8 @@ example: mongod packages
 		"$$(echo .out/dist/*.whl)[cli,kafka,lab,prometheus,pydantic,testing]" --group examples/order_service/pyproject.toml:dev \
 		--group pyright
 	cd examples/order_service && $(WHEEL_PYTHON) -m mypy --strict orders tests
-	cd examples/order_service && $(WHEEL_PYTHON) -m mypy --strict -c "$$(cat ../../tests/import_swap_types.py)"
-	mkdir -p .out/types && cp tests/import_swap_types.py .out/types && echo '{}' > .out/types/pyrightconfig.json
+	cd examples/order_service && $(WHEEL_PYTHON) -m mypy --strict -c "$$(cat ../../tests/project/import_swap_types.py)"
+	mkdir -p .out/types && cp tests/project/import_swap_types.py .out/types && echo '{}' > .out/types/pyrightconfig.json
 	cd .out/types && $(WHEEL_PYTHON) -m pyright --pythonpath ../venv/bin/python import_swap_types.py
 	cd examples/order_service && $(WHEEL_PYTHON) -m pytest
 	cd examples/order_service && $(WHEEL_PYTHON) -m pytest --saferetry-rerun
@@ -329,10 +329,10 @@ example: mongod packages
 installers: packages mongod
 	$(PYTHON) -m venv --without-pip .out/installers
 	$(BIN)/python -m pip --python .out/installers install $(PIP_OPTIONS) --upgrade poetry uv
-	PATH="$(abspath .out/installers/bin):$$PATH" $(BIN)/pytest tests/installer_cases.py
+	PATH="$(abspath .out/installers/bin):$$PATH" $(BIN)/pytest tests/project/installer_cases.py
 
 compose: mongod .out/mongosh/node_modules/.bin/mongosh
-	PATH="$(abspath .out/mongosh/node_modules/.bin):$$PATH" $(BIN)/pytest --numprocesses 2 tests/compose_cases.py
+	PATH="$(abspath .out/mongosh/node_modules/.bin):$$PATH" $(BIN)/pytest --numprocesses 2 tests/project/compose_cases.py
 
 # Its optional parts would be compiled or downloaded from elsewhere.
 .out/mongosh/node_modules/.bin/mongosh:

@@ -13,9 +13,9 @@ from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerialize
 from confluent_kafka.serialization import MessageField, SerializationContext
 
 from tests.consumer.registry import HANG, UNAUTHORIZED, UNAVAILABLE, registry
+from tests.project.test_docs import BLOCK, ROOT
 from tests.support import PATIENCE, eventually
 from tests.support.topic_reader import read_to_end
-from tests.test_docs import BLOCK, ROOT
 
 __all__ = ["registry"]
 

@@ -13,9 +13,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from saferetry._demo.ports import reserve_port
 from tests.idempotency.inputs.test_web_servers import HTTP_OPTIONS
+from tests.project.test_docs import BLOCK, ROOT
 from tests.support import eventually
 from tests.support.process import exit_with_parent
-from tests.test_docs import BLOCK, ROOT
 
 SERVICE = """
 import os

@@ -21,7 +21,7 @@ from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster
 from tests.support.sessions import abort_transactions
 
-PAGE = (Path(__file__).parent.parent / "docs/tutorial.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/tutorial.md").read_text(encoding="utf-8")
 BLOCK = re.compile(r'^```(\w+)(?: title="([^"]+)")?[^\n]*\n(.*?)^```$', re.MULTILINE | re.DOTALL)
 TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?(?:\+00:00)?")
 PID_ON_THE_PAGE = "12345"

@@ -21,7 +21,7 @@ def run(*names):
     """Return the exit status, and the outcome of each step in the closing table."""
     process = subprocess.run(
         ["bash", "-c", SCRIPT, "script", *names],
-        cwd=Path(__file__).parents[1],
+        cwd=Path(__file__).parents[2],
         capture_output=True,
         text=True,
         check=False,

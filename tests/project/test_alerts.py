@@ -16,7 +16,7 @@ from saferetry._health.problems import STORED_KINDS
 from saferetry._runtime import lag
 from saferetry._runtime.status import PartitionStatus
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 RULES = (ROOT / "examples/prometheus/alerts.yml").read_text(encoding="utf-8")
 RULE_TESTS = (ROOT / "examples/prometheus/alerts_test.yml").read_text(encoding="utf-8")
 RUNBOOK = (ROOT / "docs/runbook.md").read_text(encoding="utf-8")

@@ -73,7 +73,7 @@ def test_every_public_name_has_a_docstring() -> None:
 
 
 def test_version_is_that_of_the_project() -> None:
-    metadata = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())
+    metadata = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())
     assert saferetry.__version__ == metadata["project"]["version"]
 
 
@@ -166,6 +166,6 @@ def test_in_memory_client_works_under_lazy_imports(monkeypatch: pytest.MonkeyPat
 
 def test_requirements_admit_any_later_python_and_no_test_broker() -> None:
     """With an upper bound, Poetry refuses the package in every project that has none."""
-    project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
     assert "<" not in project["requires-python"]
     assert "calfkit" not in str(project["optional-dependencies"])

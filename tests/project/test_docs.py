@@ -28,7 +28,7 @@ from tests.conftest import RawClient
 from tests.support import Mongod, eventually
 from tests.support.broker import Broker
 
-ROOT = Path(__file__).resolve().parent.parent
+ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 # The tutorial needs two terminals, and has its own test.
 PAGES_WITH_EXAMPLES = [
