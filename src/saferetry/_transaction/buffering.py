@@ -3,8 +3,9 @@
 The handler continues as if each write had succeeded. Once the server has accepted them all, its run
 is the same as without buffering. In any other case the attempt is worthless, and never commits.
 
-A write is never merged with others while its result can still be read, so no result is guessed.
-Writes to different collections cannot see each other, and only those change places.
+A write is never merged with others while its result can still be read, because a bulk write's
+totals cannot tell which update has matched. Writes to different collections cannot see each other,
+and only those change places.
 """
 
 from __future__ import annotations

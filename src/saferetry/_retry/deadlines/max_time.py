@@ -6,12 +6,13 @@ limit just below the socket timeout. If the server stops a write, the resend get
 finishes it.
 
 Through mongos, a resend cannot finish every bulk write, so stopping one early could leave it partly
-applied for good. Such a write gets the time until its call gives up. The client still stops reading
+applied for good. Such a write gets the rest of its retry budget. The client still stops reading
 at the socket timeout, and then waits for the write to end; see `resend/earlier_copies.py`.
 
-For example, with a socket timeout of 10 seconds, a call gives up after 30. `update_one` is sent
-with a limit of 9.5 seconds, and a bulk upsert through mongos with one of 28.5. A deadline shortens
-both.
+For example, with a socket timeout of 10 seconds, a write that times out has a retry budget of 30.
+The call can last longer, because the budget does not cut short a try that has begun. `update_one`
+is sent with a limit of 9.5 seconds, and a bulk upsert through mongos with one of 28.5. A deadline
+shortens both.
 """
 
 from __future__ import annotations
