@@ -5,8 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from saferetry import AsyncMongoClient
+from saferetry import App, AsyncMongoClient, MongoClient
 from saferetry._runtime.blocking import step_runner_for
+from tests.support import random_name
 
 REFERENCE = "inspected:app"
 
@@ -32,3 +33,9 @@ def async_client(mongod):
         yield client.close
 
     step_runner_for(client)(close())
+
+
+@pytest.fixture
+def app(mongod, database_name, expose):
+    with MongoClient(mongod.uri) as client:
+        yield expose(App(random_name("app"), client, database=database_name))

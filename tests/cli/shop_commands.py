@@ -1,13 +1,18 @@
 """Runs commands in-process on an app of the test, and stages what a consumer leaves behind."""
 
 import sys
+import time
 from types import SimpleNamespace
 
 import pytest
+from confluent_kafka import Message
 
 from saferetry import AsyncMongoClient
 from saferetry._base.steps import run
 from saferetry._consumer.admin.seek import positions
+from saferetry._consumer.processing.dead_letters import DeadLetterProducer
+from saferetry._consumer.processing.redrive_record import RedriveRecords
+from saferetry._kafka.config import KafkaConfig
 from saferetry._runtime.blocking import step_runner_for
 from tests.cli.runner import run_cli
 
@@ -58,3 +63,24 @@ def produce_singly(shop, values):
     for value in values:
         shop.kafka.produce(shop.name, str(value).encode(), partition=0)
         shop.produced[0] += 1
+
+
+@pytest.fixture
+def fail(shop):
+    """Lets the next message fail. Without `is_kept`, retention has deleted its letter."""
+    store = store_offset(shop, 0)
+    producer = DeadLetterProducer(KafkaConfig(shop.name, shop.kafka.address))
+    records = RedriveRecords(shop.db.client, shop.db.name, shop.name)
+
+    def fail_next(exc=None, *, is_kept=True, key=None, value=None, headers=None, age=0):
+        offset = store.next_offset
+        timestamp = (1, int((time.time() - age) * 1000))
+        value = value or str(offset).encode()
+        message = Message(shop.name, 0, offset, key, value, headers, timestamp=timestamp)
+        run(store.advance(offset + 1, pending_dead_letter=offset))
+        run(records.of(message).note_failure())
+        if is_kept:
+            producer.send(shop.dead, message, exc or KeyError())
+        run(store.advance(offset + 1))
+
+    return fail_next

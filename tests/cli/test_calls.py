@@ -12,8 +12,8 @@ from pymongo import WriteConcern
 from saferetry import App, AsyncMongoClient, MongoClient
 from saferetry._cli import calls as command
 from saferetry._runtime.blocking import step_runner_for
+from tests.cli.inspected import REFERENCE, app, expose
 from tests.cli.runner import run_cli
-from tests.cli.test_records import REFERENCE, app, expose
 from tests.support import eventually
 
 __all__ = ["app", "expose"]

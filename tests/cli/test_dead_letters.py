@@ -3,7 +3,6 @@
 import base64
 import json
 import re
-import time
 
 import pytest
 from confluent_kafka import Message, TopicPartition
@@ -14,16 +13,13 @@ from saferetry import App, MongoClient
 from saferetry._base.steps import run
 from saferetry._cli.dead_letters import format_time
 from saferetry._consumer.admin.redrive import DeadLetterQueue, LetterFilter
-from saferetry._consumer.processing.dead_letters import DeadLetterProducer
-from saferetry._consumer.processing.redrive_record import RedriveRecords
-from saferetry._kafka.config import KafkaConfig
 from saferetry._registry import registry_of
 from saferetry.errors import ConfigurationError
-from tests.cli.shop_commands import cli, store_offset, text_of
-from tests.consumer.test_redrive import open_queue
+from tests.cli.shop_commands import cli, fail, store_offset, text_of
+from tests.consumer.dead_letters import open_queue
 from tests.support import fail_command
 
-__all__ = ["cli"]
+__all__ = ["cli", "fail"]
 
 
 class Order(BaseModel):
@@ -35,27 +31,6 @@ def app(shop):
     app = shop.app()
     shop.add_insert_handler(app, dead_letters=shop.dead)
     return app
-
-
-@pytest.fixture
-def fail(shop):
-    """Lets the next message fail. Without `is_kept`, retention has deleted its letter."""
-    store = store_offset(shop, 0)
-    producer = DeadLetterProducer(KafkaConfig(shop.name, shop.kafka.address))
-    records = RedriveRecords(shop.db.client, shop.db.name, shop.name)
-
-    def fail_next(exc=None, *, is_kept=True, key=None, value=None, headers=None, age=0):
-        offset = store.next_offset
-        timestamp = (1, int((time.time() - age) * 1000))
-        value = value or str(offset).encode()
-        message = Message(shop.name, 0, offset, key, value, headers, timestamp=timestamp)
-        run(store.advance(offset + 1, pending_dead_letter=offset))
-        run(records.of(message).note_failure())
-        if is_kept:
-            producer.send(shop.dead, message, exc or KeyError())
-        run(store.advance(offset + 1))
-
-    return fail_next
 
 
 def listed(cli, app, field, *options):

@@ -13,7 +13,7 @@ from saferetry._health.problems import problems_in
 from saferetry._health.stored import StoredState
 from tests.cli.inspected import REFERENCE, expose
 from tests.cli.runner import run_cli
-from tests.cli.test_status import add_handler, database, paste, produce, status
+from tests.cli.status_reports import add_handler, database, paste, produce, status
 from tests.support import eventually
 
 __all__ = ["database", "expose"]

@@ -2,9 +2,8 @@
 
 import pytest
 
-from tests.cli.shop_commands import cli, produce_singly, store_offset, text_of
-from tests.cli.test_dead_letters import fail
-from tests.consumer.test_redrive import write_letter_of_0_2
+from tests.cli.shop_commands import cli, fail, produce_singly, store_offset, text_of
+from tests.consumer.dead_letters import write_letter_of_0_2
 
 __all__ = ["cli", "fail"]
 

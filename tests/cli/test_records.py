@@ -12,22 +12,16 @@ import saferetry
 from saferetry import App, MongoClient
 from saferetry._cli import records as command
 from saferetry.testing import make_message
-from tests.cli.inspected import REFERENCE, async_client, expose
+from tests.cli.inspected import REFERENCE, app, async_client, expose
 from tests.cli.runner import run_cli
 from tests.compatibility import fixtures
 from tests.support import random_name
 from tests.support.interception import temporary_interception
 
-__all__ = ["async_client", "expose", "temporary_interception"]
+__all__ = ["app", "async_client", "expose", "temporary_interception"]
 
 ID = UUID("a1b2c3d4-0000-4000-8000-00000000000f")
 OBJECT_ID = ObjectId("65f000000000000000abcdef")
-
-
-@pytest.fixture
-def app(mongod, database_name, expose):
-    with MongoClient(mongod.uri) as client:
-        yield expose(App(random_name("app"), client, database=database_name))
 
 
 @pytest.fixture

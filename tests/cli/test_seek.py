@@ -13,9 +13,9 @@ from saferetry._kafka import clients
 from saferetry.errors import SafeRetryError
 from tests.cli.runner import run_cli
 from tests.cli.shop_commands import async_app, cli, produce_singly, store_offset, text_of
-from tests.consumer.test_dead_letters import produce
-from tests.consumer.test_start import OUR_METADATA, TOOL_METADATA, commit_offset, mock_shop
-from tests.consumer.test_start import store_offset as store_mock_offset
+from tests.consumer.dead_letters import produce
+from tests.consumer.offsets import OUR_METADATA, TOOL_METADATA, commit_offset, mock_shop
+from tests.consumer.offsets import store_offset as store_mock_offset
 from tests.support import PATIENCE, eventually
 from tests.support.driving import short_heartbeats
 from tests.support.group import group_client, use_consumer

@@ -15,7 +15,7 @@ from saferetry._consumer.processing.dead_letters import DeadLetterProducer
 from saferetry._kafka import clients
 from saferetry.errors import SafeRetryError
 from tests.cli.shop_commands import async_app, cli, produce_singly, store_offset, text_of
-from tests.consumer.test_failures import add_failing_handler
+from tests.consumer.dead_letters import add_failing_handler
 from tests.support import PATIENCE, eventually
 
 __all__ = ["async_app", "cli"]

@@ -1,15 +1,12 @@
 """`saferetry status`: what it shows without a running consumer, and that its remedies work."""
 
 import datetime as dt
-import json
-import shlex
 from types import SimpleNamespace
 from unittest.mock import ANY, Mock
 
 import pytest
 from bson import Timestamp
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
-from pymongo import WriteConcern
 from pymongo.errors import ServerSelectionTimeoutError
 
 from saferetry import App
@@ -23,56 +20,10 @@ from saferetry.errors import SafeRetryError
 from tests.cli.inspected import REFERENCE, async_client, expose
 from tests.cli.runner import run_cli
 from tests.cli.shop_commands import store_offset
+from tests.cli.status_reports import add_handler, app, database, paste, produce, status
 from tests.support import eventually, fail_command
 
-__all__ = ["async_client", "expose"]
-
-
-@pytest.fixture
-def app(shop, expose):
-    return expose(shop.app())
-
-
-@pytest.fixture
-def database(shop):
-    return shop.db.with_options(write_concern=WriteConcern("majority"))
-
-
-def add_handler(shop, app, **options):
-    """Register a handler that refuses the values in the returned set."""
-    refused = {"bad"}
-
-    @app.topic(shop.name, **options)
-    def add(message):
-        value = message.value().decode()
-        if value in refused:
-            raise ValueError(value)
-        app.client[shop.db.name].effects.insert_one({"value": value})
-
-    return refused
-
-
-def produce(shop, *values, partition=0):
-    for value in values:  # the embedded broker's end offset counts batches
-        shop.produce([value], partition)
-
-
-def status(shop, *options):
-    """Return the report, with its problems by kind."""
-    options = options or ("--kafka", shop.kafka.address)
-    result = run_cli("status", REFERENCE, "--json", *options)
-    report = json.loads(result.stdout)
-    assert result.exit_code == bool(report["problems"])
-    return {**report, "problems": {problem["kind"]: problem for problem in report["problems"]}}
-
-
-def paste(problem):
-    """Run each of a problem's commands, and agree if it asks."""
-    commands = [remedy["command"] for remedy in problem["remedies"] if remedy["command"]]
-    assert commands
-    for line in commands:
-        result = run_cli(*shlex.split(line)[1:], answer="y\n")
-        assert result.exit_code == 0, (line, result.output, result.exception)
+__all__ = ["app", "async_client", "database", "expose"]
 
 
 def test_offsets_and_lag_are_shown_while_no_consumer_runs(open_shop, expose):

@@ -23,12 +23,12 @@ from confluent_kafka import Consumer, ConsumerGroupState, KafkaError, KafkaExcep
 from confluent_kafka.admin import MemberDescription
 from pymongo.database import Database
 
-from tests.project.test_docs import BLOCK, ROOT
 from tests.suites.chaos.fleet import Fleet
 from tests.suites.chaos.harness import Damage
 from tests.support import Fault, Proxy, eventually, fail_command
 from tests.support.broker import Broker
 from tests.support.faults import allow_unfired
+from tests.support.manual import BLOCK, ROOT
 
 _BLOCKS = BLOCK.findall((ROOT / "docs/existing-consumer.md").read_text(encoding="utf-8"))
 PROGRAMS = {title: text for language, title, text in _BLOCKS if language == "python"}

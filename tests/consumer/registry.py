@@ -18,6 +18,9 @@ from confluent_kafka.schema_registry import SchemaRegistryClient
 
 from tests.support import eventually
 
+FIELDS = [{"name": "id", "type": "string"}, {"name": "cents", "type": "long"}]
+ORDER_SCHEMA = json.dumps({"type": "record", "name": "Order", "fields": FIELDS})
+
 DISCONNECT = (0, "")
 HANG = (-1, "")
 UNAVAILABLE = (503, "<html>")

@@ -17,7 +17,7 @@ from saferetry import App
 from saferetry._consumer.admin.redrive import LetterFilter
 from saferetry.errors import ConfigurationError, ConnectionFailure
 from saferetry.testing import AsyncMockClient, MockClient, feed, feed_async, make_message
-from tests.consumer.test_redrive import open_queue
+from tests.consumer.dead_letters import open_queue
 from tests.support.driving import api, done
 from tests.support.service import service
 

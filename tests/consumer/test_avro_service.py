@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
@@ -12,15 +11,13 @@ import pytest
 from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
 from confluent_kafka.serialization import MessageField, SerializationContext
 
-from tests.consumer.registry import HANG, UNAUTHORIZED, UNAVAILABLE, registry
-from tests.project.test_docs import BLOCK, ROOT
+from tests.consumer.registry import HANG, ORDER_SCHEMA, UNAUTHORIZED, UNAVAILABLE, registry
 from tests.support import PATIENCE, eventually
+from tests.support.manual import BLOCK, ROOT
 from tests.support.topic_reader import read_to_end
 
 __all__ = ["registry"]
 
-FIELDS = [{"name": "id", "type": "string"}, {"name": "cents", "type": "long"}]
-ORDER_SCHEMA = json.dumps({"type": "record", "name": "Order", "fields": FIELDS})
 CONTEXT = SerializationContext("orders", MessageField.VALUE)
 
 

@@ -8,7 +8,7 @@ from itertools import chain, repeat
 from unittest import mock
 
 import pytest
-from confluent_kafka import KafkaError, KafkaException, Message, Producer, TopicPartition
+from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 
 from saferetry._base.steps import run as run_steps
 from saferetry._consumer.offsets.streak import FailureStreak
@@ -18,31 +18,12 @@ from saferetry._kafka import clients
 from saferetry._kafka.config import KafkaConfig
 from saferetry.errors import ConnectionFailure, SafeRetryError
 from tests.cli.shop_commands import store_offset
-from tests.consumer.test_failures import add_failing_handler
-from tests.support import eventually
+from tests.consumer.dead_letters import (
+    fail_all,
+    produce,
+    use_dead_letter_topic,
+)
 from tests.support.clock import shorten_backoff
-
-
-def produce(shop, value, compression="none", **fields):
-    producer = Producer(
-        {
-            "bootstrap.servers": shop.kafka.address,
-            "message.max.bytes": 10_000_000,
-            "compression.type": compression,
-        }
-    )
-    producer.produce(shop.name, value, **fields)
-    assert producer.flush(60) == 0
-    shop.produced[0] += 1
-
-
-def fail_all(shop, **settings):
-    """Let all produced messages fail, and wait until their letters are confirmed."""
-    app = shop.app()
-    add_failing_handler(shop, app, set(range(shop.produced[0])))
-    settled = {"next": shop.produced[0], "dead": None}
-    with shop.running(app, **settings) as run:
-        eventually(lambda: run.done() or shop.db.saferetry_progress.find_one(settled), 60)
 
 
 def leave_pending_letter(shop):
@@ -55,11 +36,6 @@ def stage_pending_letter(shop):
     """Store what a crash leaves behind before the first of two messages has got its letter."""
     shop.produce(["failed", "next"])
     run_steps(store_offset(shop, 0).advance(1, pending_dead_letter=0))
-
-
-def use_dead_letter_topic(shop, config):
-    shop.dead += ".configured"
-    shop.kafka.create_topic(shop.dead, config=config)
 
 
 @pytest.mark.apache_kafka

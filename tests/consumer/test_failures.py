@@ -10,29 +10,12 @@ from typing import Any
 import pytest
 from pymongo.errors import DuplicateKeyError
 
-from saferetry import App, Failure
+from saferetry import Failure
 from saferetry.errors import SafeRetryError
+from tests.consumer.dead_letters import add_failing_handler
 from tests.support import eventually
 from tests.support.broker import Broker
 from tests.support.shop import Shop
-
-
-def add_failing_handler(shop: Shop, app: App, poison: set[int], **options: Any) -> list[int]:
-    """Register a handler that inserts each message and then raises at the `poison` offsets.
-
-    Returns:
-        A list that collects the offsets the handler is called with.
-    """
-    seen: list[int] = []
-
-    @app.topic(shop.name, dead_letters=shop.dead, **options)
-    def add_or_fail(message) -> None:
-        seen.append(message.offset())
-        app.client[shop.db.name].effects.insert_one({"value": message.value().decode()})
-        if message.offset() in poison:
-            raise ValueError("poison")
-
-    return seen
 
 
 def values(letters: list[Any]) -> list[str]:

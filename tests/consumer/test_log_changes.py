@@ -11,6 +11,7 @@ from confluent_kafka.admin import NewPartitions, NewTopic
 
 from saferetry._consumer.admin.seek import positions, set_offsets
 from saferetry.errors import SafeRetryError
+from tests.consumer.offsets import produce_anew
 from tests.support import eventually
 from tests.support.broker import Broker
 from tests.support.group import TIMEOUT, committed_offset, numbers
@@ -33,16 +34,6 @@ def place_replicas(shop: Shop, replicas: list[list[int]]) -> None:
     config = {"unclean.leader.election.enable": "true", "min.insync.replicas": "1"}
     topic = NewTopic(shop.name, len(replicas), replica_assignment=replicas, config=config)
     shop.kafka.admin.create_topics([topic])[shop.name].result(TIMEOUT)
-
-
-def produce_anew(shop: Shop, values: range, partition: int = 0) -> None:
-    """Produce with a client that has no outdated metadata."""
-    producer = Producer(
-        {"bootstrap.servers": shop.kafka.address, "enable.idempotence": True, "log_level": 0}
-    )
-    for value in values:
-        producer.produce(shop.name, str(value), partition=partition)
-    assert producer.flush(TIMEOUT) == 0
 
 
 @pytest.mark.timeout(400)

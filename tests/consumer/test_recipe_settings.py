@@ -5,8 +5,8 @@
 
 import pytest
 
-from tests.project.test_docs import ROOT
-from tests.project.test_tutorial import BLOCK
+from tests.support.manual import ROOT
+from tests.support.tutorial import BLOCK
 
 READ_COMMITTED = 'isolation_level="read_committed"'
 

@@ -14,8 +14,8 @@ from confluent_kafka.serialization import MessageField, SerializationContext
 
 from saferetry import MongoClient
 from saferetry.testing import drain, feed, make_message
-from tests.consumer.test_avro_service import ORDER_SCHEMA
-from tests.project.test_docs import BLOCK, ROOT
+from tests.consumer.registry import ORDER_SCHEMA
+from tests.support.manual import BLOCK, ROOT
 
 TOMBSTONE = None
 BINARY = b"\x00\x00\x00\x00\x07\xff\xfe"  # as from a schema registry's serializer

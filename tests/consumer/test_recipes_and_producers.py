@@ -16,11 +16,11 @@ from confluent_kafka.admin import OffsetSpec
 from tests.consumer.producers import LostAcknowledgement, abort_then_commit, produce_with_a_retry
 from tests.consumer.recipe_proof import PROGRAMS
 from tests.outbox.publisher import Publisher
-from tests.project.test_docs import ROOT
-from tests.project.test_tutorial import BLOCK, PAGE
 from tests.support import eventually
+from tests.support.manual import ROOT
 from tests.support.process import Process
 from tests.support.topic_reader import read_to_end
+from tests.support.tutorial import BLOCK, PAGE
 
 pytestmark = [pytest.mark.apache_kafka, pytest.mark.timeout(600)]
 

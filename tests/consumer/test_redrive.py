@@ -16,16 +16,19 @@ import pytest
 from confluent_kafka import KafkaError, Message
 
 from saferetry._consumer.admin.reading import read_topic
-from saferetry._consumer.admin.redrive import DeadLetterQueue, LetterFilter
+from saferetry._consumer.admin.redrive import LetterFilter
 from saferetry._consumer.admin.seek import positions, set_offsets
 from saferetry._consumer.offsets.letter_state import RedriveState
 from saferetry._consumer.processing.dead_letters import letter_headers, parse_letter
 from saferetry._kafka import clients
 from saferetry._kafka.config import KafkaConfig
-from saferetry._registry import registry_of
 from saferetry.errors import SafeRetryError
-from tests.consumer.test_dead_letters import fail_all
-from tests.consumer.test_failures import add_failing_handler
+from tests.consumer.dead_letters import (
+    add_failing_handler,
+    fail_all,
+    open_queue,
+    write_letter_of_0_2,
+)
 from tests.support.failpoints import fail_command
 
 
@@ -46,26 +49,6 @@ def command(shop, mongod):
         )
 
     return run
-
-
-def write_letter_of_0_2(shop, offset, *, value=None, error="ValueError", app=None):
-    """Leave behind what 0.2 does for a failed message."""
-    headers = {
-        "saferetry-origin": f"{shop.name}/0/{offset}",
-        "saferetry-app": app or shop.name,
-        "saferetry-error": error,
-    }
-    shop.kafka.produce(shop.dead, value or str(offset).encode(), headers=headers)
-    partition = {"app": shop.name, "topic": shop.name, "id": "", "partition": 0}
-    shop.db.saferetry_progress.update_one(
-        {"_id": partition}, {"$max": {"next": offset + 1}}, upsert=True
-    )
-
-
-def open_queue(shop, app, source=None):
-    kafka = {"bootstrap.servers": shop.kafka.address, "fetch.wait.max.ms": 10}
-    registry = registry_of(app)
-    return DeadLetterQueue(app.name, registry.records, registry.topics, kafka, source or shop.dead)
 
 
 @pytest.mark.timeout(300)

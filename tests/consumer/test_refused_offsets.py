@@ -16,14 +16,14 @@ from saferetry._kafka.cluster import Cluster, ClusterInfo
 from saferetry.errors import SafeRetryError
 from tests.cli.inspected import REFERENCE, expose
 from tests.cli.runner import run_cli
-from tests.consumer.test_log_changes import produce_anew
+from tests.consumer.offsets import present_as, produce_anew
 from tests.support import eventually, random_name
 from tests.support.broker import Broker
 from tests.support.group import TIMEOUT, group_client, numbers, once_available
 from tests.support.kraft import OTHER_CLUSTER_ID, KraftCluster
 from tests.support.shop import Shop
 
-__all__ = ["expose"]
+__all__ = ["expose", "present_as"]
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -72,22 +72,6 @@ class Operator:
 @pytest.fixture
 def operator(shop, expose):
     return Operator(shop, expose)
-
-
-@pytest.fixture
-def present_as(monkeypatch):
-    """Lets the broker pass for another cluster with the same messages, or for a new topic."""
-    describe = Cluster.describe
-
-    def present(cluster_id, topic_id=None):
-        def disguised(*args, **kwargs):
-            topics = describe(*args, **kwargs).topics.items()
-            renamed = {name: replace(t, topic_id=topic_id or cluster_id) for name, t in topics}
-            return ClusterInfo(cluster_id, renamed)
-
-        monkeypatch.setattr(Cluster, "describe", disguised)
-
-    return present
 
 
 def commit_offset(shop, offset, metadata=""):

@@ -39,6 +39,7 @@ from saferetry._base.error_details import reason_of
 from saferetry._consumer.admin.redrive import LetterFilter
 from saferetry.errors import ConfigurationError, SafeRetryError
 from saferetry.testing import AsyncMockClient, MockClient, drain, feed, feed_async, make_message
+from tests.consumer.dead_letters import open_queue
 from tests.consumer.registry import (
     DISCONNECT,
     HANG,
@@ -47,7 +48,6 @@ from tests.consumer.registry import (
     registry,
     serve_registry,
 )
-from tests.consumer.test_redrive import open_queue
 
 __all__ = ["registry"]
 

@@ -12,7 +12,7 @@ from saferetry._kafka import clients
 from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.errors import TokenUnavailableError
 from saferetry._runtime.status import StatusReporter
-from tests.consumer.test_waiting import both_apis, impatient, pauses, troubled_app
+from tests.consumer.waiting import both_apis, impatient, pauses, troubled_app
 from tests.support import eventually, fail_command
 
 __all__ = ["impatient", "pauses"]

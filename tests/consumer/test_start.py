@@ -2,79 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
-from confluent_kafka import Consumer, Producer, TopicPartition
 
 from saferetry import events
 from saferetry._base.steps import run
 from saferetry._consumer.offsets.store import OffsetStore
-from saferetry._kafka.cluster import ClusterInfo, TopicInfo
 from saferetry.errors import SafeRetryError
 from tests.conftest import RawClient
-from tests.support import PATIENCE, eventually, fail_command
+from tests.consumer.offsets import (
+    OUR_METADATA,
+    STALE_METADATA,
+    TOOL_METADATA,
+    commit_offset,
+    mock_shop,
+    store_offset,
+)
+from tests.support import eventually, fail_command
 from tests.support.shop import Shop
 
-
-class MockBroker:
-    """librdkafka's mock broker. Unlike the default test broker, it stores offset metadata."""
-
-    def __init__(self) -> None:
-        self._producer = Producer(
-            {"bootstrap.servers": "none", "test.mock.num.brokers": 1, "log_level": 0}
-        )
-        broker = next(iter(self._producer.list_topics(timeout=PATIENCE).brokers.values()))
-        self.address = f"{broker.host}:{broker.port}"
-
-    def create_topic(self, name: str, partitions: int = 1) -> None:
-        """Do nothing: the mock creates topics on demand, with four partitions."""
-
-    def produce_many(self, topic: str, values: list[bytes], *, partition: int) -> None:
-        for value in values:
-            self._producer.produce(topic, value, partition=partition)
-        assert self._producer.flush(PATIENCE) == 0
-
-
-@pytest.fixture
-def mock_shop(open_shop: Callable[..., Shop], monkeypatch: pytest.MonkeyPatch) -> Shop:
-    """A shop on a broker that stores offset metadata."""
-    monkeypatch.setattr(
-        "tests.support.shop.FAST_JOIN_SETTINGS",
-        {"session.timeout.ms": 6_000, "heartbeat.interval.ms": 500, "log_level": 0},
-    )
-    shop = open_shop(MockBroker())
-    # The mock has no controller to describe its topics.
-    cluster = ClusterInfo("mock", {shop.name: TopicInfo("first", 4, frozenset(range(4)))})
-    monkeypatch.setattr("saferetry._kafka.cluster.Cluster.describe", lambda *_, **__: cluster)
-    shop.produce(range(10))
-    return shop
-
-
-def commit_offset(shop: Shop, offset: int, metadata: str) -> None:
-    """Commit an offset for the group, as a tool or another consumer does."""
-    tool = Consumer(
-        {"bootstrap.servers": shop.kafka.address, "group.id": shop.name, "log_level": 0}
-    )
-    tool.commit(
-        offsets=[TopicPartition(shop.name, 0, offset, metadata=metadata)], asynchronous=False
-    )
-    tool.close()
-
-
-def store_offset(shop: Shop, offset: int, topic_id: str = "first") -> None:
-    """Store an offset in MongoDB, as if the messages before it had been processed."""
-    document_id = {"app": shop.name, "topic": shop.name, "id": topic_id, "partition": 0}
-    shop.db.saferetry_progress.insert_one(
-        {"_id": document_id, "next": offset, "failures": 0, "cluster": "mock"}
-    )
-
-
-# The metadata of offsets committed by saferetry, for a deleted topic, and by an admin tool.
-OUR_METADATA = "saferetry first"
-STALE_METADATA = "saferetry an older topic"
-TOOL_METADATA = ""
+__all__ = ["mock_shop"]
 
 
 @pytest.mark.parametrize(

@@ -13,8 +13,8 @@ import pytest
 
 from saferetry._kafka.config import settings_from_environment
 from tests.cli.shop_commands import cli, text_of
-from tests.project.test_docs import BLOCK, ROOT
 from tests.support import eventually
+from tests.support.manual import BLOCK, ROOT
 
 __all__ = ["cli"]
 

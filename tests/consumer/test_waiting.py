@@ -8,60 +8,23 @@ import pymongo
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-import saferetry
-from saferetry import events
 from saferetry._consumer.processing.dead_letters import DeadLetterProducer
 from saferetry._demo.ports import reserve_port
 from saferetry._transaction.transaction import ServerTransaction
 from saferetry.errors import SafeRetryError
+from tests.consumer.waiting import both_apis, impatient, pauses, troubled_app
 from tests.support import PATIENCE, eventually, fail_command
-from tests.support.clock import shorten_backoff
-from tests.support.driving import Api, done
 from tests.support.group import TIMEOUT, numbers, use_consumer
 
+__all__ = ["impatient", "pauses"]
+
+
 LOCK_TIMEOUT = 24
-AN_HOUR = 3_600_000  # milliseconds
-
-both_apis = pytest.mark.parametrize("api_name", ["sync", "async"])
-
-
-@pytest.fixture(autouse=True)
-def impatient(monkeypatch):
-    for module in ("execution", "failures", "partition"):
-        monkeypatch.setattr(f"saferetry._consumer.processing.{module}.PATIENCE", 0.1)
-    shorten_backoff(monkeypatch, 0.1, "PARTITION")
 
 
 @pytest.fixture
 def shop(open_shop):
     return open_shop(partitions=2)
-
-
-@pytest.fixture
-def pauses():
-    """The error of each `paused` event."""
-    errors = []
-    stop = events.listen(lambda event: event.kind == "paused" and errors.append(event.error))
-    yield errors
-    stop()
-
-
-def troubled_app(shop, trouble, api_name="sync", **options):
-    """Return an app that awaits `trouble(db)` in partition 0, and the list of those calls."""
-    api = Api(api_name)
-    client = saferetry.AsyncMongoClient if api.is_async else saferetry.MongoClient
-    app = shop.app(client=client, handler_retry_ms=AN_HOUR)
-    db = app.client[shop.db.name]
-    calls = []
-
-    async def add(message):
-        if message.partition() == 0:
-            calls.append(message.offset())
-            await done(trouble(db))
-        await done(db.effects.insert_one({"value": message.value().decode()}))
-
-    app.topic(shop.name, dead_letters=shop.dead, **options)(api.function(add))
-    return app, calls
 
 
 def check_that_the_other_partition_goes_on(shop, app, calls, end_trouble):

@@ -27,8 +27,8 @@ from saferetry._runtime.signals import stop_on_signals
 from saferetry._transaction.queues import QUEUES
 from saferetry._transaction.watchdog import Watchdog
 from saferetry.kafka import Budget, PollBudget
+from tests.support.queues import request
 from tests.support.srv import SrvName
-from tests.transaction.test_queues import request
 
 
 def fork():

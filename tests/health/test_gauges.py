@@ -14,9 +14,9 @@ from saferetry._consumer.offsets.in_flight import note_in_flight
 from saferetry.errors import SafeRetryError
 from tests.cli.inspected import REFERENCE
 from tests.cli.runner import run_cli
-from tests.cli.test_status import add_handler, paste, produce, status
-from tests.suites.test_queries import BALLAST, PAST, excess, profiled
+from tests.cli.status_reports import add_handler, paste, produce, status
 from tests.support import PATIENCE, eventually, fail_command
+from tests.support.profiler import BALLAST, PAST, excess, profiled
 
 
 def letters(gauge, shop):

@@ -10,7 +10,7 @@ from saferetry._cli.logs import _JsonFormatter
 from saferetry._runtime.status import StatusReporter
 from tests.cli.inspected import REFERENCE
 from tests.cli.runner import run_cli
-from tests.cli.test_status import add_handler, produce
+from tests.cli.status_reports import add_handler, produce
 from tests.support.shop import FAST_JOIN_SETTINGS
 
 

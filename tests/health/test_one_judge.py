@@ -13,8 +13,8 @@ from saferetry._kafka import clients
 from saferetry.errors import SafeRetryError
 from tests.cli.inspected import REFERENCE
 from tests.cli.runner import run_cli
-from tests.cli.test_status import add_handler, paste, produce, status
-from tests.consumer.test_refused_offsets import present_as
+from tests.cli.status_reports import add_handler, paste, produce, status
+from tests.consumer.offsets import present_as
 from tests.support import eventually
 from tests.support.group import committed_offset
 

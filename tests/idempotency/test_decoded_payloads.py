@@ -1,19 +1,14 @@
 """A rerun gets a message as it first was, whatever a consumer's own deserializer has made of it."""
 
-from collections import namedtuple
 from contextvars import Context
-from dataclasses import dataclass
 
 import pytest
-from aiokafka import ConsumerRecord
 from google.protobuf.struct_pb2 import Struct
 from google.type.money_pb2 import Money
 
 from saferetry.errors import KeyReusedError
-from saferetry.testing import make_message
+from tests.idempotency.arguments import MESSAGES, Envelope, confluent_message, part_of
 from tests.support.driving import done
-
-Record = namedtuple("Record", "topic partition offset key value timestamp")  # as kafka-python's
 
 
 class Payment:
@@ -21,23 +16,6 @@ class Payment:
         self.units = units
 
 
-@dataclass
-class Envelope:
-    content: object
-
-
-def confluent_message(key, value):
-    message = make_message()
-    message.set_key(key)
-    message.set_value(value)
-    return message
-
-
-MESSAGES = {
-    "confluent-kafka": confluent_message,
-    "aiokafka": lambda key, value: ConsumerRecord("t", 0, 0, 1, 0, key, value, None, 0, 0, ()),
-    "immutable": lambda key, value: Record("t", 0, 0, key, value, 1),
-}
 # Each makes a payload of 1,000 units, and finds the object that has them.
 PAYLOADS = {
     "plain class": (lambda: Payment(1000), lambda payload: payload),
@@ -49,11 +27,6 @@ PAYLOADS = {
         lambda payload: payload.content["lines"][0][0],
     ),
 }
-
-
-def part_of(message, field):
-    part = getattr(message, field)
-    return part() if callable(part) else part
 
 
 @pytest.mark.parametrize("library", MESSAGES)

@@ -6,8 +6,8 @@ from typing import Any
 import pytest
 from pymongo.errors import AutoReconnect, OperationFailure, PyMongoError
 
-from saferetry import Failure
 from saferetry._base.error_codes import classify
+from tests.idempotency.fallback import once_with_fallback
 from tests.support import fail_command
 from tests.support.driving import done
 from tests.support.handlers import HandlerError
@@ -44,13 +44,6 @@ def failing(service: Service, command: str, code: int, **options: Any) -> Any:
         errorCode=code,
         **options,
     )
-
-
-def once_with_fallback(service: Service) -> Any:
-    async def blame(failure: Failure) -> str:
-        return "blamed"
-
-    return service.once(on_failure=service.api.function(blame))
 
 
 @sync_only

@@ -1,30 +1,14 @@
 """Idempotent handlers need no privileges beyond `readWrite` on their own database."""
 
-import secrets
-from collections.abc import Iterator
-from typing import Any
-
 import pytest
-from pymongo import MongoClient
 
-from tests.conftest import RawClient
 from tests.idempotency import test_on_failure
-from tests.support import Mongod, random_name
+from tests.support import random_name
+from tests.support.secure_mongod import root
 from tests.support.service import Service
 from tests.transaction import test_transient_errors, test_write_conflicts
 
-
-@pytest.fixture(scope="module")
-def root(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RawClient]:
-    """A client with the root role on a replica set that requires authentication."""
-    key_file = tmp_path_factory.mktemp("auth") / "key"
-    key_file.write_text(secrets.token_hex(32))
-    key_file.chmod(0o600)
-    with Mongod(extra_args=["--auth", "--keyFile", str(key_file)]) as server:
-        with MongoClient[dict[str, Any]](server.uri) as client:
-            client.admin.command("createUser", "root", pwd="root", roles=["root"])
-        with MongoClient[dict[str, Any]](server.uri, username="root", password="root") as client:
-            yield client
+__all__ = ["root"]
 
 
 @pytest.mark.usefixtures("replay_disabled")

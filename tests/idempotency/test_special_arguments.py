@@ -15,7 +15,7 @@ import pytest
 from werkzeug.local import LocalProxy
 
 import saferetry
-from tests.idempotency.test_unchanged_objects import Plain, run_thrice
+from tests.idempotency.arguments import Plain, run_thrice
 from tests.support.driving import done
 
 

@@ -16,14 +16,8 @@ from google.type.money_pb2 import Money
 from saferetry import App, Message
 from saferetry._values.copying import DeepCopier
 from saferetry.testing import MockClient, make_message
-from tests.idempotency.test_decoded_payloads import MESSAGES, Envelope, part_of
-from tests.support.clock import stopped_clock
+from tests.idempotency.arguments import MESSAGES, Envelope, Plain, part_of, run_thrice
 from tests.support.driving import done
-
-
-class Plain:
-    def __init__(self, **members):
-        vars(self).update(members)
 
 
 class Slotted:
@@ -153,22 +147,6 @@ HOLDERS = [
     lambda content: Attributes(content=content),
     *(Slotted, Generated, Envelope, Named),
 ]
-
-
-def run_thrice(work, argument):
-    """Return what a handler makes of its argument in each of three attempts."""
-    app = App("shop", MockClient(), database="shop")
-    seen = []
-
-    @app.once(key="key", same=(), retry_on=TimeoutError)
-    def handle(key, given):
-        seen.append(work(given))
-        if len(seen) < 3:
-            raise TimeoutError
-
-    with stopped_clock():
-        handle("k", argument)
-    return seen
 
 
 @pytest.mark.parametrize("library", MESSAGES)

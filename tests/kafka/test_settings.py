@@ -10,8 +10,8 @@ from saferetry._consumer.processing.dead_letters import DeadLetterProducer
 from saferetry._kafka import clients
 from saferetry._kafka.config import KafkaConfig, parse_properties
 from saferetry.errors import ConfigurationError, SafeRetryError
-from tests.consumer.test_dead_letters import fail_all, use_dead_letter_topic
-from tests.kafka.test_clients import as_settings, effective
+from tests.consumer.dead_letters import fail_all, use_dead_letter_topic
+from tests.kafka.client_settings import as_settings, effective
 from tests.support import eventually
 
 __all__ = ["as_settings"]

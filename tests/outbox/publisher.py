@@ -14,6 +14,8 @@ from tests.support import eventually
 from tests.support.shop import Shop
 from tests.support.topic_reader import read_to_end
 
+QUICK_STOP = {"shutdown_timeout": 6}
+
 TIMEOUT = 90.0  # seconds
 
 

@@ -5,9 +5,9 @@ import pytest
 from saferetry import App, AsyncMongoClient, MongoClient, events
 from saferetry._consumer.admin.redrive import LetterFilter
 from saferetry.testing import drain
-from tests.consumer.test_redrive import open_queue, write_letter_of_0_2
-from tests.idempotency.test_privileges import root
+from tests.consumer.dead_letters import open_queue, write_letter_of_0_2
 from tests.support import eventually
+from tests.support.secure_mongod import root
 
 __all__ = ["root"]
 

@@ -14,14 +14,12 @@ from saferetry._outbox.relay.producer import TransactionalProducer
 from saferetry._outbox.relay.reader import Reader
 from saferetry._outbox.report import report_on
 from saferetry._registry import registry_of
-from tests.outbox.publisher import TIMEOUT, Publisher, open_transaction
+from tests.outbox.publisher import QUICK_STOP, TIMEOUT, Publisher, open_transaction
 from tests.support import eventually
 from tests.support.clock import shorten_backoff
 from tests.support.topic_reader import read_to_end
 
 pytestmark = [pytest.mark.apache_kafka, pytest.mark.timeout(300)]
-
-QUICK_STOP = {"shutdown_timeout": 6}
 
 
 @pytest.fixture

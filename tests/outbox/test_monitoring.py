@@ -13,7 +13,7 @@ from saferetry._outbox.report import ParkedCalls, report_on
 from saferetry._registry import registry_of
 from saferetry.testing import drain
 from tests.outbox.running import committing, pending, running
-from tests.runtime.test_telemetry import finished_spans
+from tests.runtime.telemetry import finished_spans
 from tests.support import fail_command
 from tests.support.driving import done
 from tests.support.service import sync_only

@@ -24,8 +24,8 @@ from saferetry import App, MongoClient
 from saferetry._demo.binaries import find_mongod, library_environment
 from saferetry._demo.ports import reserve_port
 from saferetry.errors import ConfigurationError
-from tests.project.test_docs import BLOCK, ROOT
 from tests.support import PATIENCE, Proxy, eventually
+from tests.support.manual import BLOCK, ROOT
 
 pytestmark = pytest.mark.server
 

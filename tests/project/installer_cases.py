@@ -13,7 +13,7 @@ import sys
 
 import pytest
 
-from tests.project.test_docs import BLOCK, ROOT
+from tests.support.manual import BLOCK, ROOT
 
 PROJECT = '[project]\nname = "service"\nversion = "1"\nrequires-python = ">=3.11"\n'
 INDEX = (ROOT / "docs/index.md").read_text(encoding="utf-8")

@@ -27,8 +27,8 @@ from saferetry._demo.ports import reserve_port
 from tests.conftest import RawClient
 from tests.support import Mongod, eventually
 from tests.support.broker import Broker
+from tests.support.manual import BLOCK, ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 # The tutorial needs two terminals, and has its own test.
 PAGES_WITH_EXAMPLES = [
@@ -36,7 +36,6 @@ PAGES_WITH_EXAMPLES = [
 ]
 REFERENCE = (ROOT / "docs/reference.md").read_text(encoding="utf-8")
 API = (ROOT / "docs/api.md").read_text(encoding="utf-8")
-BLOCK = re.compile(r'^```(\w+)(?: title="([^"]+)")?\n(.*?)^```$', re.MULTILINE | re.DOTALL)
 # A shell command, followed by its expected output.
 COMMAND = re.compile(r"^\$ (.+)\n((?:[^$\n].*\n)*)", re.MULTILINE)
 WORKER = re.compile(r"saferetry run (\w+):.*\n")

@@ -21,8 +21,8 @@ from pymongo.errors import AutoReconnect, InvalidOperation, OperationFailure
 from saferetry import App, MongoClient, Settings
 from saferetry.errors import TransactionUsageError
 from saferetry.testing import drain, lose_reply
-from tests.project.test_docs import BLOCK, ROOT
 from tests.support import fail_command
+from tests.support.manual import BLOCK, ROOT
 
 RULES = (ROOT / "docs/handler-rules.md").read_text(encoding="utf-8")
 

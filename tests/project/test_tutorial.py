@@ -20,9 +20,8 @@ from tests.support import eventually
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster
 from tests.support.sessions import abort_transactions
+from tests.support.tutorial import BLOCK, PAGE
 
-PAGE = (Path(__file__).parents[2] / "docs/tutorial.md").read_text(encoding="utf-8")
-BLOCK = re.compile(r'^```(\w+)(?: title="([^"]+)")?[^\n]*\n(.*?)^```$', re.MULTILINE | re.DOTALL)
 TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?(?:\+00:00)?")
 PID_ON_THE_PAGE = "12345"
 # These change nothing, so they may be repeated until the worker has caught up.

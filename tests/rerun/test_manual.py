@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from tests.project.test_docs import BLOCK
 from tests.rerun.running import OPTION, ROOT, run_pytest
+from tests.support.manual import BLOCK
 
 PAGE = (ROOT / "docs/rerun-tests.md").read_text(encoding="utf-8")
 RULES = (ROOT / "docs/handler-rules.md").read_text(encoding="utf-8")

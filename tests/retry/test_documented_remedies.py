@@ -11,7 +11,7 @@ from pymongo.errors import AutoReconnect, BulkWriteError, WriteError
 
 from saferetry import App
 from saferetry.errors import RetryRefusedError
-from tests.retry.test_documented_loops import (
+from tests.retry.loops import (
     DAY,
     INCREMENT,
     PAGE,

@@ -4,30 +4,14 @@ import pytest
 from opentelemetry import baggage, context
 
 from saferetry import AsyncMongoClient, MongoClient
-from tests.consumer.test_waiting import both_apis
-from tests.runtime.test_telemetry import finished_spans
+from tests.consumer.waiting import both_apis
+from tests.runtime.telemetry import baggage_headers, finished_spans, produce_with_baggage, receipts
 from tests.support import eventually
 from tests.support.driving import Api
 
-__all__ = ["finished_spans"]
+__all__ = ["finished_spans", "receipts"]
 
 pytestmark = pytest.mark.usefixtures("finished_spans")
-
-
-def produce_with_baggage(shop, value, header):
-    shop.kafka.produce(shop.name, value, headers={"baggage": header})
-    shop.produced[0] += 1
-
-
-def baggage_headers(messages):
-    return [[value for name, value in each.headers() if name == "baggage"] for each in messages]
-
-
-@pytest.fixture
-def receipts(shop):
-    topic = f"{shop.name}.receipts"
-    shop.kafka.create_topic(topic)
-    return topic
 
 
 @both_apis

@@ -6,27 +6,16 @@ import asyncio
 import threading
 from types import SimpleNamespace
 
-import pytest
 from opentelemetry import trace
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
-from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from prometheus_client import CollectorRegistry
 
 from saferetry import AsyncMongoClient, metrics
+from tests.runtime.telemetry import finished_spans
 from tests.support import eventually
 
-
-@pytest.fixture
-def finished_spans(monkeypatch):
-    monkeypatch.setattr("saferetry._runtime.tracing.tracer", None)
-    exporter = InMemorySpanExporter()
-    provider = TracerProvider(shutdown_on_exit=False)
-    provider.add_span_processor(SimpleSpanProcessor(exporter))
-    metrics.trace_messages(provider)
-    return exporter.get_finished_spans
+__all__ = ["finished_spans"]
 
 
 def produce_in_trace(shop, value, trace_id):

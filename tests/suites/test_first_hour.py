@@ -16,9 +16,9 @@ from saferetry import App, AsyncMongoClient, MongoClient, Settings
 from saferetry.errors import ConfigurationError, ConnectionFailure, ServerSelectionTimeoutError
 from saferetry.kafka import PollBudget
 from saferetry.testing import MockClient
-from tests.project.test_docs import ROOT
 from tests.support import Mongod, Proxy, eventually, random_name
 from tests.support.driving import api, done
+from tests.support.manual import ROOT
 
 __all__ = ["api"]
 

@@ -17,52 +17,20 @@ from saferetry._outbox.relay.pending import PendingMessages
 from saferetry._outbox.relay.spans import Place, Span
 from saferetry._outbox.report import report_on
 from saferetry._registry import registry_of
+from tests.cli.inspected import REFERENCE, expose
 from tests.cli.runner import run_cli
-from tests.cli.test_records import REFERENCE, expose
 from tests.support import CommandLog, eventually, fail_command
+from tests.support.profiler import BALLAST, PAST, excess, profiled
 
 __all__ = ["expose"]
 
-BALLAST = 300  # documents of each kind that no query asks for
-LIMIT = BALLAST // 2  # choosing a plan reads a few of them
 TIMEOUT = 60
-PAST = dt.datetime(2000, 1, 1, tzinfo=dt.UTC)
 FUTURE = dt.datetime(2200, 1, 1, tzinfo=dt.UTC)
 
 
 @pytest.fixture
 def database(admin, database_name):
     return admin.get_database(database_name, write_concern=WriteConcern("majority"))
-
-
-@contextmanager
-def profiled(database):
-    """Provide a list, which gets the operations on saferetry's collections after the block."""
-    operations = []
-    database.system.profile.drop()
-    database.create_collection("system.profile", capped=True, size=2**26)
-    database.command("profile", 2)
-    try:
-        yield operations
-    finally:
-        database.command("profile", 0)
-    operations += database.system.profile.find(
-        {
-            "ns": {"$regex": r"\.saferetry_"},
-            "appName": {"$regex": "^shop"},
-            "docsExamined": {"$exists": True},
-        }
-    )
-
-
-def excess(operations, *counters):
-    """Return the plan and command of each operation that has read the ballast."""
-    return [
-        (each["planSummary"], counter, each[counter], each["command"])
-        for each in operations
-        for counter in counters
-        if each.get(counter, 0) > LIMIT
-    ]
 
 
 def collections_of(operations):

@@ -4,10 +4,11 @@ import asyncio
 import math
 import threading
 from contextlib import contextmanager
+from uuid import uuid4
 
 import pytest
 
-from saferetry._transaction.queues import QUEUES
+from saferetry._transaction.queues import QUEUES, Caller
 from tests.support import eventually
 from tests.support.driving import done
 
@@ -86,3 +87,9 @@ def counting(service, order=None, **options):
             order.append(key)
 
     return handle
+
+
+def request(queues, documents, previous=None, label=None, *, only_reads=False, **caller):
+    turn = queues.request(Caller(label or uuid4().hex, **caller), frozenset(documents), previous)
+    turn.only_reads = only_reads
+    return turn

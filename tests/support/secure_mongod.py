@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import pytest
 import trustme
 from pymongo import MongoClient
 
@@ -78,3 +79,16 @@ def secure_mongod(folder: Path) -> Iterator[SecureMongod]:
             client.admin.command("createUser", "root", pwd="root", roles=["root"])
         with MongoClient[dict[str, Any]](server.uri, username="root", password="root") as root:
             yield SecureMongod(server, root, ca_file)
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MongoClient[dict[str, Any]]]:
+    """A client with the root role on a replica set that requires authentication."""
+    key_file = tmp_path_factory.mktemp("auth") / "key"
+    key_file.write_text(secrets.token_hex(32))
+    key_file.chmod(0o600)
+    with Mongod(extra_args=["--auth", "--keyFile", str(key_file)]) as server:
+        with MongoClient[dict[str, Any]](server.uri) as client:
+            client.admin.command("createUser", "root", pwd="root", roles=["root"])
+        with MongoClient[dict[str, Any]](server.uri, username="root", password="root") as client:
+            yield client

@@ -4,7 +4,6 @@ import math
 import os
 import random
 from itertools import islice
-from uuid import uuid4
 
 import pytest
 
@@ -12,19 +11,14 @@ from saferetry import MongoClient
 from saferetry._base.steps import Wakeup
 from saferetry._consumer.processing.execution import YieldingBudget
 from saferetry._transaction.budget import RetryBudget
-from saferetry._transaction.queues import QUEUES, Caller, DocumentQueues
+from saferetry._transaction.queues import QUEUES, DocumentQueues
 from saferetry._transaction.ticket_lock import TicketLock
+from tests.support.queues import request
 
 
 @pytest.fixture
 def queues(driven_clock):
     return DocumentQueues()
-
-
-def request(queues, documents, previous=None, label=None, *, only_reads=False, **caller):
-    turn = queues.request(Caller(label or uuid4().hex, **caller), frozenset(documents), previous)
-    turn.only_reads = only_reads
-    return turn
 
 
 def holders(*turns):

@@ -5,8 +5,7 @@ import sys
 import pytest
 
 from tests.compatibility.upgrade import releases
-from tests.runtime.test_baggage import baggage_headers, produce_with_baggage, receipts
-from tests.runtime.test_telemetry import finished_spans
+from tests.runtime.telemetry import baggage_headers, finished_spans, produce_with_baggage, receipts
 from tests.support import eventually
 from tests.support.broker import Process
 

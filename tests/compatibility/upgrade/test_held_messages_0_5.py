@@ -5,8 +5,7 @@ import sys
 import pytest
 
 from tests.compatibility.upgrade import releases
-from tests.outbox.publisher import TIMEOUT, Publisher, open_transaction
-from tests.outbox.test_held_messages import QUICK_STOP
+from tests.outbox.publisher import QUICK_STOP, TIMEOUT, Publisher, open_transaction
 from tests.support import eventually
 from tests.support.broker import Process
 from tests.support.topic_reader import read_to_end

@@ -13,7 +13,8 @@ import httpx
 import pytest
 
 from saferetry._demo.ports import reserve_port
-from tests.support import PATIENCE, eventually
+from tests.support import eventually
+from tests.support.http_options import HTTP_OPTIONS
 from tests.support.process import exit_with_parent
 
 pytestmark = pytest.mark.slice
@@ -29,8 +30,6 @@ SERVERS = {
     "FastAPI under gunicorn": f"{GUNICORN} --worker-class asgi {APPS}:fastapi_app()",
     "FastAPI under uvicorn": f"{UVICORN} {APPS}:fastapi_app",
 }
-# A server may close an idle connection just as the next request uses it.
-HTTP_OPTIONS = {"headers": {"Connection": "close"}, "timeout": PATIENCE, "trust_env": False}
 CONTENT = random.Random(1).randbytes(2_000_000)
 
 

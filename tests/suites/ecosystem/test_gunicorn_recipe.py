@@ -12,9 +12,9 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from saferetry._demo.ports import reserve_port
-from tests.idempotency.inputs.test_web_servers import HTTP_OPTIONS
-from tests.project.test_docs import BLOCK, ROOT
 from tests.support import eventually
+from tests.support.http_options import HTTP_OPTIONS
+from tests.support.manual import BLOCK, ROOT
 from tests.support.process import exit_with_parent
 
 SERVICE = """

@@ -3,8 +3,8 @@
 from functools import partial
 
 from saferetry import AsyncMongoClient, MongoClient
-from tests.consumer.test_waiting import both_apis
-from tests.suites.ecosystem.test_tracing import spans, traced_commands
+from tests.consumer.waiting import both_apis
+from tests.suites.ecosystem.tracing import spans, traced_commands
 from tests.support import eventually
 from tests.support.commands import CommandLog
 from tests.support.driving import Api, done

@@ -28,11 +28,11 @@ from werkzeug.exceptions import NotFound
 from saferetry import App
 from saferetry.errors import ConfigurationError, TransactionUsageError
 from saferetry.testing import drain
-from tests.project.test_docs import BLOCK, ROOT
 from tests.suites.ecosystem.conftest import Shop
 from tests.support import eventually, failpoint, random_name
 from tests.support.broker import Broker
 from tests.support.driving import done
+from tests.support.manual import BLOCK, ROOT
 from tests.support.shop import FAST_JOIN_SETTINGS
 
 DOCUMENTED_URI = "mongodb://localhost:27017/shop?replicaSet=rs0&socketTimeoutMS=10000"

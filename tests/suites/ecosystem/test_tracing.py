@@ -2,41 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
-import pytest
-from opentelemetry.instrumentation.pymongo import PymongoInstrumentor
-from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from saferetry import App, MongoClient
 from tests.suites.ecosystem.conftest import Shop
+from tests.suites.ecosystem.tracing import spans, traced_commands
 from tests.support import random_name
 
+__all__ = ["spans"]
+
+
 CARD = "4929-0000-1111-2222"
-
-
-@pytest.fixture
-def spans() -> Iterator[InMemorySpanExporter]:
-    """Collect the spans of all clients created during the test."""
-    spans = InMemorySpanExporter()
-    provider = TracerProvider()
-    provider.add_span_processor(SimpleSpanProcessor(spans))
-    # The instrumentor is a singleton, whose listener would keep the first test's provider.
-    PymongoInstrumentor()._commandtracer_instance = None
-    PymongoInstrumentor().instrument(tracer_provider=provider)
-    yield spans
-    PymongoInstrumentor().uninstrument()
-    provider.shutdown()
-
-
-def traced_commands(spans: InMemorySpanExporter) -> list[tuple[str, bool]]:
-    """Return the command name of each finished span and whether it succeeded."""
-    return [
-        (span.name.rpartition(".")[2], span.status.is_ok) for span in spans.get_finished_spans()
-    ]
 
 
 def test_each_attempt_has_a_span_and_no_span_contains_the_idempotency_key(

@@ -13,7 +13,7 @@ from typing import Any
 from bson import Binary, ObjectId
 from pymongo.errors import PyMongoError
 
-from tests.suites.equivalence.test_write_methods import comparable
+from tests.suites.equivalence.comparison import comparable
 from tests.support import Fault
 from tests.support.driving import Api, done
 

@@ -18,9 +18,9 @@ from pymongo import InsertOne, UpdateOne
 from saferetry import App, Settings
 from saferetry.errors import RetryRefusedError
 from saferetry.testing import feed_async
+from tests.suites.equivalence.comparison import EXAMPLES, SEED, text
 from tests.suites.equivalence.program_run import Run, without_times
 from tests.suites.equivalence.programs import CORRECT, RETRIED
-from tests.suites.equivalence.test_write_methods import EXAMPLES, SEED, text
 from tests.support import Fault, Proxy, random_name
 from tests.support.driving import Api, done
 

@@ -5,8 +5,6 @@ EQUIVALENCE_EXAMPLES and EQUIVALENCE_SEED select a longer or a different run.
 
 import asyncio
 import inspect
-import os
-import re
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -16,7 +14,7 @@ from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 from pymongo.asynchronous.collection import AsyncCollection
 from pymongo.collection import Collection
-from pymongo.errors import BulkWriteError, ClientBulkWriteException, InvalidOperation, PyMongoError
+from pymongo.errors import PyMongoError
 
 from saferetry.errors import TransactionUsageError
 from tests.suites.equivalence.calls import (
@@ -27,12 +25,11 @@ from tests.suites.equivalence.calls import (
     Call,
     sequences,
 )
+from tests.suites.equivalence.comparison import EXAMPLES, SEED, comparable, text
 from tests.support import random_name
 from tests.support.driving import Api, done
 from tests.support.service import Service
 
-EXAMPLES = int(os.environ.get("EQUIVALENCE_EXAMPLES", "6"))
-SEED = os.environ.get("EQUIVALENCE_SEED", "0")
 TXN_NUMBER = b"\x12txnNumber\x00"  # the name of a 64-bit integer in BSON
 
 
@@ -70,36 +67,6 @@ def for_all(request, runner) -> Callable[..., None]:
         test()
 
     return run
-
-
-def comparable(value: Any) -> Any:
-    """Return all that a result or an error says about the data."""
-    if isinstance(value, BulkWriteError | ClientBulkWriteException):
-        return type(value), comparable(value.details)
-    if isinstance(value, PyMongoError):
-        return type(value), getattr(value, "code", None)
-    if type(value).__module__ == "pymongo.results":
-        names = [name for name in dir(value) if not name.startswith(("_", "raw_result"))]
-        return {name: comparable(attribute(value, name)) for name in names}
-    if isinstance(value, dict):
-        if "idx" in value:  # `op` begins with the position of its namespace in one command
-            value = {**value, "op": list(value["op"].items())[1:]}
-        return {name: comparable(value[name]) for name in value if name != "errmsg"}
-    if isinstance(value, list):
-        return list(map(comparable, value))
-    return "cursor" if hasattr(value, "cursor_id") else text(value)
-
-
-def attribute(result: object, name: str) -> Any:
-    try:
-        return getattr(result, name)
-    except InvalidOperation as exc:  # verbose results were not requested
-        return exc
-
-
-def text(value: object) -> str:
-    """Return a form that shows types and field order, but not generated ids."""
-    return re.sub(r"ObjectId\('\w+'\)", "ObjectId", repr(value))
 
 
 async def outcome(call: Call, database: Any) -> Any:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.suites.sharded.test_earlier_copies import ON_B, REQUESTS, slow_first_send
+from tests.suites.sharded.writes import ON_B, REQUESTS, slow_first_send
 from tests.support import wait_until_idle
 from tests.support.driving import done
 from tests.support.encryption import auto_encryption

@@ -9,15 +9,13 @@ from pymongo import UpdateOne
 from pymongo.errors import ConnectionFailure
 
 from saferetry._base import backoff
+from tests.suites.sharded.writes import ON_B, REQUESTS, slow_first_send
 from tests.support import CommandLog, wait_until_idle
 from tests.support.driving import done
 from tests.support.failpoints import fail_command
 from tests.support.store import short_backoff
 
 __all__ = ["short_backoff"]
-
-ON_B = 101
-REQUESTS = [UpdateOne({"k": ON_B}, {"$set": {"n": n}}, upsert=True) for n in (5, 7)]
 
 
 @pytest.fixture
@@ -41,18 +39,6 @@ def failing_lookups(cluster, service):
             yield
 
     return fail
-
-
-def slow_first_send(cluster, service, milliseconds):
-    return fail_command(
-        cluster.shard_admins["b"],
-        app_name=service.app.name,
-        commands=["update"],
-        times=1,
-        failInternalCommands=True,
-        blockConnection=True,
-        blockTimeMS=milliseconds,
-    )
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from pymongo.errors import PyMongoError
 
 from saferetry import Settings
 from saferetry.errors import RetryRefusedError
-from tests.suites.sharded.test_retryable_writes import (
+from tests.suites.sharded.writes import (
     INCREMENT,
     counters,
     is_before_8_0,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -12,6 +11,14 @@ from pymongo import DeleteOne, InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError, InvalidOperation, OperationFailure, PyMongoError
 
 from saferetry import Settings
+from tests.suites.sharded.writes import (
+    INCREMENT,
+    counters,
+    is_before_8_0,
+    lose_replies,
+    no_primary,
+    orders,
+)
 from tests.support import wait_until_idle
 from tests.support.driving import Api, done
 from tests.support.failpoints import failpoint
@@ -19,31 +26,10 @@ from tests.support.service import Service
 from tests.support.sharded import ShardedCluster
 from tests.support.store import short_backoff
 
-__all__ = ["short_backoff"]
+__all__ = ["orders", "short_backoff"]
 
-INCREMENT = {"$inc": {"n": 1}}
 JUMP = {"$inc": {"n": 100}}
 UNKNOWN_OUTCOME = "may have taken effect"
-
-
-@pytest.fixture
-def orders(service: Service, shard: Callable[..., None]) -> Any:
-    """A collection with one document on each shard."""
-    shard("orders")
-    service.plain_db.orders.insert_many([{"_id": k, "k": k, "n": 0} for k in (1, 101)])
-    return service.db.orders
-
-
-def counters(service: Service, **query: Any) -> list[int]:
-    return [document["n"] for document in service.plain_db.orders.find(query).sort("k")]
-
-
-def is_before_8_0(service: Service) -> bool:
-    return bool(service.plain_db.client.server_info()["versionArray"][0] < 8)
-
-
-def lose_replies(service: Service) -> None:
-    service.proxy.arm(b"txnNumber", times=3)
 
 
 def upserts(service: Service, collection: Any) -> list[Callable[[Any], Any]]:
@@ -182,19 +168,6 @@ async def test_move_to_another_shard_reports_its_unknown_outcome(
         with pytest.raises(OperationFailure, match=UNKNOWN_OUTCOME):
             await done(move())
         assert counters(service, k=key) == [0]
-
-
-def no_primary(
-    cluster: ShardedCluster, service: Service, times: int | None
-) -> AbstractContextManager[object]:
-    """Make shard "b" fail the way mongos reports after 15 seconds without a primary."""
-    data = {
-        "failCommands": ["insert", "update", "findAndModify", "bulkWrite", "find"],
-        "appName": service.app.name,
-        "failInternalCommands": True,
-        "errorCode": 133,
-    }
-    return failpoint(cluster.shard_admins["b"], "failCommand", data, times=times)
 
 
 async def test_shard_without_a_primary_is_awaited(
