@@ -83,7 +83,8 @@ _LOOKUP_BEFORE_EACH_REPEAT = Intended(
     ".* / (.* many.*|pipeline .*) / two lost replies",
     becomes("commands", 6),
 )
-_SINCE_0_10 = []
+_SINCE_0_11 = []
+_SINCE_0_10 = [*_SINCE_0_11]
 _SINCE_0_9 = [*_SINCE_0_10]
 _SINCE_0_8 = [*_SINCE_0_9]
 _SINCE_0_6 = [
@@ -179,4 +180,5 @@ INTENDED = {
     "0.8": _SINCE_0_8,
     "0.9": _SINCE_0_9,
     "0.10": _SINCE_0_10,
+    "0.11": _SINCE_0_11,
 }

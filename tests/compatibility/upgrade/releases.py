@@ -24,6 +24,7 @@ COMMITS = {
     "0.8": "d023cd5",
     "0.9": "2184b6b",
     "0.10": "7cccaf0",
+    "0.11": "a3ad3af",
 }
 
 uses_deprecated_api = pytest.mark.filterwarnings("ignore:.*docs/upgrading.md")
