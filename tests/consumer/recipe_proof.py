@@ -2,6 +2,9 @@
 
 Each consumer reaches MongoDB through a proxy of its own, which holds a chosen command or its reply
 until the fault is in place. Every step waits for what it observes, so load only slows a run down.
+
+The faults are lost replies, a refused write, SIGKILL, a rebalance between the two commits, and
+SIGSTOP. The page's plain loop is the control, and must double messages.
 """
 
 from __future__ import annotations

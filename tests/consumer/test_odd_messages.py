@@ -2,6 +2,9 @@
 
 Each program runs in a process of its own. WARM_WORKER_PYTHON can name another interpreter for it,
 and ODD_MESSAGES_SEED varies the arbitrary messages.
+
+Ordinary messages come first, because an error in a C extension can become a crash once the
+interpreter has optimized the call.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The manual's Kafka programs, as they stand on the page, beside ordinary producers."""
+"""The manual's Kafka programs, as they stand on the page, beside ordinary producers.
+
+Each meets an aborted transaction, a tombstone and a binary payload. The loops also meet a
+producer's retry.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 The start lasts until the worker has consumed, sent a dead letter and relayed a message. A sweep
 ends with the first run that does all that before its fault is due.
+
+Each request fails once, during an outage, and by a late or missing answer. The worker must stay
+live throughout.
 """
 
 import time

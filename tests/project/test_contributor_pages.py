@@ -59,3 +59,11 @@ def test_each_mechanism_of_the_design_names_a_module_and_a_test():
     for title, text in mechanisms:
         assert any((SOURCE / name).is_file() for name in files_in(text)), title
         assert any(name.startswith("tests/") for name in files_in(text)), title
+
+
+def test_the_table_of_suites_names_tests_that_exist():
+    page = (PAGES / "how-it-is-tested.md").read_text(encoding="utf-8")
+    section = page.split("## The suites\n")[1].split("\n## ")[0]
+    names = re.findall(r"`([\w/]+(?:\.py|/))`", section.split("|---|\n")[1])
+    assert names
+    assert [name for name in names if not (ROOT / "tests" / name).exists()] == []

@@ -1,4 +1,7 @@
-"""The server is the mock's oracle: each program agrees with it, warns, or is a known gap."""
+"""The server is the mock's oracle: each program agrees with it, warns, or is a known gap.
+
+Each runs outside a handler, committed and rolled back. A mark that no longer applies fails too.
+"""
 
 import warnings
 

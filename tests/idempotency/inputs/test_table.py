@@ -2,6 +2,8 @@
 
 A cell stores what a single run stores, or it raises and stores nothing. The handler behaves as
 badly as it can: it catches the error of its reading, and it has an `on_failure`.
+
+Most cells use the in-memory client, and a sample meets a real write conflict.
 """
 
 import hashlib

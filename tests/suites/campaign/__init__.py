@@ -3,6 +3,16 @@
 The seed determines a sequence of numbered *cases*. A case is one handler call, together with the
 workers that it is delivered to and the faults that hit its commands.
 
+Four processes call handlers with the same keys. Meanwhile replies are lost, logins fail, primaries
+step down, clocks are skewed by years and processes are killed. `NODES=3` adds rollbacks, and
+`TOPOLOGY=sharded` adds crashed shards and moving chunks. Timing and the library's own jitter differ
+between two runs of one seed.
+
+Every write and result must equal the reference run's, and no transaction may remain open. A call
+whose error says that it can be repeated is delivered up to five times. During an outage, a case
+without a handler is not compared if one of its reads has timed out. As a control, PyMongo with a
+retry loop runs a part of the same workload.
+
     plans        draws the cases
     handlers     the application code under test, with `random_operations`
     worker       a process that runs cases, as told by a `jobs.Job`

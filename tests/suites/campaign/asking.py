@@ -2,6 +2,9 @@
 
 They use a client that gives up at once, so that every fault is like an outage beyond the retry
 budget. Each stores a document under an `_id` of its own, by which the oracle checks the answer.
+
+No write for which the answer was false may be stored. The campaign's summary counts the answers,
+and its options `--faults 2000 --focus asks_what_has_happened` concentrate on them.
 """
 
 from __future__ import annotations

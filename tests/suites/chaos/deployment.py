@@ -1,4 +1,23 @@
-"""The consumer's chaos run, on three Apache Kafka brokers and a replica set of three."""
+"""The consumer's chaos run, on three Apache Kafka brokers and a replica set of three.
+
+Three workers share six partitions. Each consumer mode runs with both group protocols, and messages
+flow throughout these faults:
+
+1. A rolling deployment stops each worker during a handler that outlasts the session timeout.
+2. A worker gets SIGKILL in a transaction.
+3. Each broker is restarted in turn, and then one is killed.
+4. MongoDB's primary is killed.
+5. A worker gets SIGSTOP in a transaction, and continues after others have taken its partitions.
+
+Every message must take effect once and in order, no worker may exit, and no partition may stand
+still for 55 seconds. During the deployment, no message may even reach the handlers of two
+processes.
+
+Under KIP-848, librdkafka drops an assignment that takes longer than the heartbeat interval, so this
+run needs an otherwise idle machine, and its slice uses the classic protocol. Plain consumers on
+librdkafka 2.16 show it if the broker is suspended while a new member has one partition and waits
+for its second.
+"""
 
 from __future__ import annotations
 

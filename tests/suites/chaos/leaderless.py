@@ -1,4 +1,8 @@
-"""Let many relays commit while their partitions have no leader, and disturb what follows."""
+"""Let many relays commit while their partitions have no leader, and disturb what follows.
+
+The relays commit after both replicas of their partitions have been killed. Then nothing follows,
+the next round commits or fails, or the relay fails at once.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,25 @@
-"""Pass messages from a topic through MongoDB and the outbox to a topic, under faults."""
+"""Pass messages from a topic through MongoDB and the outbox to a topic, under faults.
+
+Three workers consume, write to MongoDB, publish each effect and compete to relay it. A
+`read_committed` consumer's view is then compared with the input and with MongoDB. The faults are:
+
+1. A worker gets SIGKILL in a MongoDB transaction, and another gets SIGSTOP until it is replaced.
+2. The relay is killed just before a Kafka commit, and again just after one.
+3. The relay is suspended until it is replaced: before a Kafka transaction, and before a commit.
+4. With `BROKERS=3`, each broker is restarted, one is killed, and then a partition's last in-sync
+   replica is.
+5. All brokers are killed.
+6. MongoDB's primary is killed. With `TOPOLOGY=sharded`, each shard and a mongos are.
+
+A message may be repeated only while partitions are offline, and only with its ID and in order. The
+control calls `Producer.produce` in its handler, and must do damage. A worker that ignores SIGTERM
+fails the run, which prints its Python stacks, and its native ones if gdb or lldb is installed.
+
+The run also fails if a partition stands still for 55 seconds, which a MongoDB that is starved of
+CPU can cause. The report then counts what still waits in Kafka or in the outbox as missing. With
+three brokers, the workers use the classic protocol, because librdkafka can drop an assignment under
+KIP-848 when the coordinator fails; see `deployment.py`.
+"""
 
 from __future__ import annotations
 
@@ -123,7 +144,9 @@ def outbox_servers(topology: str, brokers: int = 1, *, is_short: bool = False) -
 
 def main() -> int:
     parser = argparse.ArgumentParser(
-        prog="python -m tests.suites.chaos.outbox", description=__doc__
+        prog="python -m tests.suites.chaos.outbox",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--messages", type=int, default=20_000, help="at least so many in each run")
     parser.add_argument("--modes", nargs="+", choices=_MODES, default=_MODES)

@@ -1,4 +1,8 @@
-"""Pass messages from a topic through guarded handlers and the outbox, under lag and rollbacks."""
+"""Pass messages from a topic through guarded handlers and the outbox, under lag and rollbacks.
+
+The handlers decide by what they read. The primary stops replicating for longer than their retry
+budget, and what they have read is then rolled back.
+"""
 
 from __future__ import annotations
 

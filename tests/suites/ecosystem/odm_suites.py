@@ -1,7 +1,8 @@
 """Run the test suites of Beanie, mongoengine and ODMantic without and with saferetry.
 
 The second run uses saferetry's clients, and begins after a handler's call has installed the
-patches. Each test must have the same result in both runs.
+patches. Each test must have the same result in both runs. Tests that connect to other servers are
+left out.
 
 Usage: `python -m tests.suites.ecosystem.odm_suites CHECKOUT...`
 """

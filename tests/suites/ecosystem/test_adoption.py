@@ -1,4 +1,7 @@
-"""An adapted application stores under faults what the original stores on PyMongo without any."""
+"""An adapted application stores under faults what the original stores on PyMongo without any.
+
+The faults are lost replies, write conflicts and a kill. The responses must be equal too.
+"""
 
 import os
 import signal

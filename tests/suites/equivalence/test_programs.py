@@ -2,6 +2,8 @@
 
 Each example runs once with each client, beside other examples in threads or tasks.
 EQUIVALENCE_EXAMPLES and EQUIVALENCE_SEED select a longer or a different run.
+
+The programs are loaders, pollers, migrations and a job queue, which catch errors and go on.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Any sequence of writes gives the results and the data of undisturbed plain PyMongo.
 
 EQUIVALENCE_EXAMPLES and EQUIVALENCE_SEED select a longer or a different run.
+
+The sequences run in and outside handlers, with and without lost replies. A test fails if PyMongo
+has a public method that is not classified.
 """
 
 import asyncio

@@ -2,6 +2,10 @@
 
 The server needs more than one socket timeout for a write, and less than two. The documents must end
 as they do when plain PyMongo sends the same write to a healthy server.
+
+The cells are formed and selected as in `test_stuck_server.py`. The known exceptions are plain
+writes through mongos: an upsert without the shard key raises, and so does an ordered bulk write
+with a gap that cannot be settled.
 """
 
 import time
