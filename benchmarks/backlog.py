@@ -4,6 +4,9 @@ A consumer first stores one message of each partition, which shows that it has s
 lies behind those in an open Kafka transaction. The time runs from the commit of that transaction
 until another process reads each partition's last order with a majority read concern. It therefore
 includes all fetching and no start-up. Afterwards the stored data is checked.
+
+The time includes one short list for each partition of a `batch=True` handler, whose lists begin
+small.
 """
 
 from __future__ import annotations

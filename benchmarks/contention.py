@@ -3,6 +3,9 @@
 `@app.once` is compared with the same calls behind a lock, which never conflict, and with PyMongo's
 `with_transaction`. That can take minutes, so it is stopped after a few seconds, and its figures
 describe the calls that had succeeded by then.
+
+Tasks all start at once and make one call each, and threads make eight calls each. Transactions are
+counted by the server. `with_transaction` makes the same two writes without an idempotency record.
 """
 
 from __future__ import annotations

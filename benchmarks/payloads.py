@@ -4,9 +4,14 @@ Each row is a program that decodes orders and upserts them, on loopback. In a ru
 have a new process each, and take turns. A run's figure is the ratio of its rounds' sums, so that it
 includes the rare full garbage collections. The result is the median of the runs.
 
+The rows have the order of the table in docs/performance.md, which describes them. Only the last two
+read from Kafka. The others build the message objects of kafka-python and FastStream in the process.
+The stored orders are checked in each run.
+
 The share under locks is the part of the client's CPU time between sending a transaction's first
 write and the reply to its commit. It comes from further rounds, on a client with a listener.
 
+`--rows poll-models --profile 20` profiles one row.
 To measure another release, put its `src` folder on PYTHONPATH.
 """
 

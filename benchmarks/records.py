@@ -1,4 +1,8 @@
-"""Measure the disk space of the idempotency records that a consumer loop's polls leave."""
+"""Measure the disk space of the idempotency records that a consumer loop's polls leave.
+
+It passes 100,000 messages to `@app.once()` in polls of 500. After a checkpoint, it divides the size
+of the collection's and the indexes' files by the number of records.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 The whole command runs in a new process, including its two readings of the dead-letter topic. Each
 letter makes an insert and an `$inc`. The stored data is checked afterwards.
+
+A redrive holds 1,000 letters or 16 MB at a time.
 """
 
 from __future__ import annotations
