@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import importlib.metadata
 import json
 import logging
@@ -16,6 +17,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import get_args
 
+import httpx
 import pymongo
 import pytest
 
@@ -43,6 +45,21 @@ QUERY = re.compile(r"^db\.(\w+)\.(\w+)\((.*)\)$", re.MULTILINE)
 MONGOSH = {"find": "find_one", "deleteOne": "delete_one"}
 CITED_PATH = re.compile(r"(?<![\w/])(?:\.\./)*(docs/[\w/-]+\.md)(?:#([\w-]+))?")
 CITED_TITLE = re.compile(r'"([^"\n]+)" in the manual|manual\'s (?:page|section) "([^"\n]+)"')
+
+
+def post_like_curl(*words: str) -> str:
+    """Send the request of a curl command, because not every machine has curl."""
+    parser = argparse.ArgumentParser()
+    parser.add_argument("-H", dest="headers", action="append", default=[])
+    parser.add_argument("-d", dest="form", required=True)
+    parser.add_argument("url")
+    request = parser.parse_args(words)
+    headers = dict(header.split(": ") for header in request.headers)
+    form = dict(httpx.QueryParams(request.form))
+    try:
+        return httpx.post(f"http://{request.url}", headers=headers, data=form, trust_env=False).text
+    except httpx.TransportError:  # the server is still starting, and the caller retries
+        return ""
 
 
 class ExampleRunner:
@@ -88,6 +105,8 @@ class ExampleRunner:
                     query(*json.loads(f"[{arguments}]"))
 
     def _run(self, *command: str) -> str:
+        if command[0] == "curl":
+            return post_like_curl(*command[1:])
         process = subprocess.run(
             command,
             cwd=self._folder,
@@ -96,8 +115,7 @@ class ExampleRunner:
             text=True,
             check=False,
         )
-        # curl fails until the background server is listening; the caller retries.
-        assert not process.returncode or command[0] == "curl", process.stderr
+        assert not process.returncode, process.stderr
         return process.stdout
 
     @contextmanager
