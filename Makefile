@@ -153,7 +153,7 @@ demo: $(VENV)/.lab
 
 # Downloads the server if necessary, before pytest captures the progress bar.
 mongod: $(VENV)/.dev
-	@$(BIN)/python -m saferetry._demo.binaries
+	@$(BIN)/python -m saferetry._demo.binaries || { echo 'Without a server, you can still run: make lint test-fast' >&2; exit 1; }
 
 check: mongod
 	$(MAKE) --no-print-directory $(SIDE_BY_SIDE) check-tests lint
@@ -177,7 +177,7 @@ preflight: mongod $(VENV)/.docs
 # pytest comes last, so that its closing line is the last thing seen.
 test: test-static test-main
 
-test-static: mongod
+test-static: $(VENV)/.dev
 	$(MAKE) --no-print-directory $(SIDE_BY_SIDE) lint packages
 
 test-main: mongod
