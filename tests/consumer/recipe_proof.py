@@ -35,6 +35,7 @@ from tests.support.manual import BLOCK, ROOT
 
 _BLOCKS = BLOCK.findall((ROOT / "docs/existing-consumer.md").read_text(encoding="utf-8"))
 PROGRAMS = {title: text for language, title, text in _BLOCKS if language == "python"}
+THREAD_RECIPE = PROGRAMS.pop("consumer_thread.py")  # it imports its loop, and cannot run alone
 _VARIABLES = [
     variable
     for language, _, text in _BLOCKS

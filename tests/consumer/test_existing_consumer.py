@@ -67,6 +67,7 @@ def test_both_loops_pass_invalid_messages_but_only_the_plain_one_loses_a_failed_
     kafka, mongod, admin, database_name, tmp_path, title: str, missing: int
 ) -> None:
     recipe = RecipeRun(PROGRAMS[title], kafka, mongod.port, admin[database_name], tmp_path)
-    outcome = recipe.run_with_failures(invalid=[b"no JSON", b"{}"])
+    # Both are JSON, because anything else would stop the plain loop in its deserializer.
+    outcome = recipe.run_with_failures(invalid=[b"[]", b"{}"])
     assert outcome.damage == Damage(missing=missing), outcome
     assert not outcome.errors

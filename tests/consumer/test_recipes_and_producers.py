@@ -18,7 +18,7 @@ from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
 from tests.consumer.producers import LostAcknowledgement, abort_then_commit, produce_with_a_retry
-from tests.consumer.recipe_proof import PROGRAMS
+from tests.consumer.recipe_proof import PROGRAMS, THREAD_RECIPE
 from tests.outbox.publisher import Publisher
 from tests.support import eventually
 from tests.support.manual import ROOT
@@ -63,14 +63,20 @@ class Billing:
         kafka.create_topic(self.topic)
 
     @contextmanager
-    def running(self, program, names=None):
-        """Run a program, in which only addresses and names change."""
+    def running(self, program, names=None, *, main=None):
+        """Run a program, in which only addresses and names change.
+
+        If `main` is given, that code runs instead, and can import the module `program`.
+        """
         name = repr(self.topic)
         names = names or {SHOP_URI: self.uri, '"payments"': name, '"billing"': name}
         program = replaced(program, {**names, "localhost:9092": self.kafka.address})
         assert "localhost" not in program
         file = self._folder / "program.py"
         file.write_text(program, encoding="utf-8")
+        if main:
+            file = self._folder / "main.py"
+            file.write_text(main, encoding="utf-8")
         self._process = Process([sys.executable, str(file)], self._folder / "log")
         self._process.start()
         try:
@@ -144,6 +150,32 @@ def test_the_loop_over_single_messages_skips_invalid_ones(billing):
         billing.catch_up()
     assert billing.balances() == {"ann": 1, "bob": 2}
     assert billing.log().count("An invalid payment was skipped") == len(INVALID)
+
+
+# Stands in for a web server, which outlives the consumer's thread.
+OUTLIVE_THE_THREAD = """
+for thread in threading.enumerate():
+    if "consume_or_exit" in thread.name:
+        thread.join()
+        print("still serving", flush=True)
+threading.Event().wait()
+"""
+
+
+def test_a_failed_loop_in_a_thread_ends_the_process_and_resumes_at_its_message(billing):
+    main = replaced(THREAD_RECIPE, {"single_message_loop": "program"}) + OUTLIVE_THE_THREAD
+    billing.database.accounts.insert_one({"_id": "bob", "cents": "not a number"})
+    billing.produce(payment("ann", 1), payment("bob", 2), payment("cat", 3))
+    with billing.running(PROGRAMS[SINGLE], main=main) as process:
+        eventually(lambda: process.exit_status or "still serving" in billing.log(), TIMEOUT)
+        assert process.exit_status == 1
+    assert "Cannot apply $inc" in billing.log().partition("The consumer has failed")[2]
+    assert billing.committed() == 1
+
+    billing.database.accounts.delete_one({"_id": "bob"})
+    with billing.running(PROGRAMS[SINGLE], main=main):
+        billing.catch_up()
+    assert billing.balances() == {"ann": 1, "bob": 2, "cat": 3}
 
 
 def with_on_failure(program):
