@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from saferetry import MongoClient, Settings
+from saferetry._kafka.config import settings_from_environment
 from saferetry.errors import ConfigurationError
 
 
@@ -108,3 +109,23 @@ def test_socket_timeout_setting_applies_only_if_the_client_has_no_timeout(
             connect=False, saferetry=settings, **arguments, **options
         ) as client:
             assert client.options.pool_options.socket_timeout == seconds
+
+
+def test_large_number_is_read_as_helm_writes_it(monkeypatch):
+    monkeypatch.setenv("SAFERETRY_HANDLER_RETRY_MS", "1.8e+06")
+    assert Settings().handler_retry_ms == 1_800_000
+    variables = {
+        "SAFERETRY_KAFKA_FETCH_MAX_BYTES": "5.24288e+07",
+        "SAFERETRY_KAFKA_CLIENT_ID": "1e5",
+    }
+    assert settings_from_environment(variables) == {
+        "fetch.max.bytes": "52428800",
+        "client.id": "1e5",
+    }
+
+
+@pytest.mark.parametrize("text", ["60.000", "1.25e+01", "inf"])
+def test_fraction_or_thousands_separator_is_rejected(monkeypatch, text):
+    monkeypatch.setenv("SAFERETRY_RETRY_MS", text)
+    with pytest.raises(ConfigurationError, match="SAFERETRY_RETRY_MS"):
+        Settings()

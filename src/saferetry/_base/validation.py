@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -11,6 +12,7 @@ BOOLEANS = {
     **dict.fromkeys(("1", "true", "t", "yes", "y", "on"), True),
     **dict.fromkeys(("0", "false", "f", "no", "n", "off"), False),
 }
+_WITH_EXPONENT = re.compile(r"\d(\.\d+)?e\+\d\d")
 
 
 def require(condition: object, message: str) -> None:
@@ -27,6 +29,13 @@ def is_positive_int(value: object) -> bool:
 def is_positive_number(value: object) -> bool:
     """Return whether the value is an integer or a float above 0, and not a bool."""
     return isinstance(value, int | float) and value > 0 and value is not True
+
+
+def without_exponent(text: str) -> str:
+    """Turn "1.8e+06", which is how Helm writes 1800000, into digits. Any other text stays."""
+    if _WITH_EXPONENT.fullmatch(text) and float(text).is_integer():
+        return str(int(float(text)))
+    return text
 
 
 def install_hint(name: str) -> str:

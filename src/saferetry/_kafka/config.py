@@ -11,7 +11,7 @@ from typing import Literal, cast
 
 from saferetry._base import clock
 from saferetry._base.secrets import conceal_kafka_settings
-from saferetry._base.validation import require
+from saferetry._base.validation import require, without_exponent
 from saferetry.errors import ConfigurationError
 from saferetry.settings import KAFKA_PREFIX
 
@@ -115,7 +115,7 @@ def has_login(settings: Mapping[str, object]) -> bool:
 def settings_from_environment(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the settings in `SAFERETRY_KAFKA_*`. An empty variable counts as unset."""
     return {
-        _setting_for(variable): value.strip()
+        _setting_for(variable): without_exponent(value.strip())
         for variable, value in environment.items()
         if variable.startswith(KAFKA_PREFIX) and value.strip()
     }
