@@ -52,3 +52,20 @@ def test_an_exit_during_the_commit_claims_no_rollback(mongod, admin, database_na
             import_prices("2027-01")
     assert admin[database_name].prices.count_documents({}) == 1
     assert "rolled back" not in caplog.text
+
+
+class RerunException(BaseException):
+    """Like Streamlit's, which its runner takes for a request, and not for a failure."""
+
+
+@pytest.mark.parametrize(("ending", "warnings"), [(RerunException, 1), (KeyboardInterrupt, 0)])
+async def test_a_frameworks_control_flow_warns_too(service, caplog, ending, warnings):
+    @service.once()
+    async def save(key):
+        await service.insert(key)
+        raise ending
+
+    with pytest.raises(ending):
+        await done(save("k"))
+    assert service.stored() == []
+    assert caplog.text.count(f"ended by {ending.__name__}; its writes were rolled back") == warnings
