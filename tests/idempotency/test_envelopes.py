@@ -1,6 +1,7 @@
 """A user's object that counts as a Kafka message has its other fields reset for a rerun."""
 
 import contextvars
+import sys
 import threading
 from collections import OrderedDict
 from dataclasses import dataclass, field
@@ -136,3 +137,40 @@ async def test_a_mapping_gets_its_items_back_in_their_order(service, kind):
     before = list(prices.items())
     await rerun_once(service, lambda: prices.pop("pen"), prices=prices)
     assert list(prices.items()) == before
+
+
+@pytest.mark.parametrize("kind", [dict, OrderedDict])
+async def test_a_table_can_grow_while_it_is_saved(service, kind):
+    table = kind()
+
+    class Key:
+        """Acts out another thread, which can run whenever an ObjectId is hashed."""
+
+        def __hash__(self):
+            table[len(table)] = None
+            return 0
+
+    @service.once()
+    async def handle(key, delivery):
+        await service.insert(key)
+
+    table[Key()] = table["last"] = None
+    await done(handle("k", SimpleNamespace(raw_message=make_message({}), customers=table)))
+    assert service.stored() == ["k"]
+
+
+async def test_a_rerun_keeps_another_faust_agents_acknowledgement(service, monkeypatch):
+    class Message(Event):
+        refcount = 2
+
+    monkeypatch.setitem(sys.modules, "faust.types.tuples", SimpleNamespace(Message=Message))
+
+    @service.once(None, retry_on=TimeoutError)
+    async def handle(message):
+        if service.runs == 1:
+            message.refcount -= 1  # as the other agent does in the meantime
+            raise TimeoutError
+
+    message = Message()
+    await done(handle(message))
+    assert (service.runs, message.refcount) == (2, 1)

@@ -5,9 +5,11 @@ from contextlib import suppress
 
 from django.contrib import auth, messages
 from django.db import models
+from django.forms import modelform_factory
 from django.http import HttpResponse
 from django.test import SimpleTestCase
 from django.urls import path
+from django.utils.functional import SimpleLazyObject
 from forum.models import Customer, Order, Post, Stock, Topic
 
 from saferetry.integrations.django import create_app
@@ -144,3 +146,44 @@ class RequestTests(SimpleTestCase):
         Post.objects.create(topic=Topic.objects.create())
         reply(Post.objects.get())
         assert Topic.objects.get().replies == 2
+
+    def test_a_form_for_the_user_is_validated_again(self):
+        @self.handler
+        def rename(request, form):
+            assert form.is_valid()
+            form.save()
+            self.meet_one_conflict()
+
+        def view(request):
+            form_class = modelform_factory(Customer, fields=["name"])
+            form = form_class({"name": "alicia"}, instance=request.user)
+            form.request = request
+            rename(request, form)
+
+        self.client.force_login(self.customer)
+        self.post(view)
+        assert (self.runs, Customer.objects.get().name) == (2, "alicia")
+
+    def check_lazy_cart_is_emptied(self, load_cart):
+        @self.handler
+        def check_out(request):
+            Order.objects.create(items=list(request.cart))
+            self.meet_one_conflict()
+
+        def view(request):
+            request.cart = SimpleLazyObject(lambda: load_cart(request))
+            check_out(request)
+            request.cart.clear()
+            request.session.modified = True
+
+        self.post(view)
+        assert (self.runs, Order.objects.get().items) == (2, ["book", "pen"])
+        assert self.client.session["cart"] == []
+
+    def test_a_lazy_cart_belongs_to_the_reruns_session(self):
+        self.check_lazy_cart_is_emptied(lambda request: request.session["cart"])
+
+    def test_so_does_one_that_is_cached_like_the_user(self):
+        self.check_lazy_cart_is_emptied(
+            lambda request: vars(request).setdefault("_cached_cart", request.session["cart"])
+        )
