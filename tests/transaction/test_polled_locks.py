@@ -107,3 +107,16 @@ async def test_a_rejected_insert_needs_no_warning_because_it_sees_the_release(se
     await done(export("k"))
 
     assert service.stored("owner", "locks") == ["k"]
+
+
+async def test_only_a_handlers_first_such_call_is_reported(service, driven_clock, caplog):
+    @service.once()
+    async def export(key):
+        for turn in range(12):
+            await look(service.db, turn)
+            driven_clock.advance(0.5)
+
+    await done(export("may"))
+    await done(export("june"))
+
+    assert len(warnings(caplog)) == 1

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 
 from saferetry._base import clock
 from saferetry._driver.operation import Operation
+from saferetry._retry.retry_log import CallLabel
 from saferetry._transaction.replay.log import StatementLog
 from saferetry._transaction.replay.observation import may_have_written
 
@@ -24,6 +25,8 @@ _NEAR_NOW = 15 * 3600.0  # seconds, which covers the local time of any zone
 
 _log = logging.getLogger("saferetry")
 
+_warned: set[tuple[str, str]] = set()  # the apps and handlers that have had their warning
+
 
 class PollingWatch:
     """Notices that an attempt only repeats statements that change nothing.
@@ -33,13 +36,12 @@ class PollingWatch:
         log: the attempt's statements.
     """
 
-    def __init__(self, call: str, log: StatementLog) -> None:
+    def __init__(self, call: CallLabel, log: StatementLog) -> None:
         self._call = call
         self._log = log
         self._recent: deque[object] = deque(maxlen=_LOOP_LENGTH)
         self._repeats = 0
         self._progressed_at = clock.monotonic()
-        self._has_warned = False
 
     def on_statement(self, operation: Operation) -> None:
         """Note the statement that has just succeeded, and warn if the handler seems to poll."""
@@ -49,8 +51,9 @@ class PollingWatch:
             return
         self._repeats += 1
         seconds = clock.monotonic() - self._progressed_at
-        if self._repeats >= _MIN_REPEATS and seconds >= _MIN_SECONDS and not self._has_warned:
-            self._has_warned = True
+        handler = (self._call.app, self._call.handler)
+        if self._repeats >= _MIN_REPEATS and seconds >= _MIN_SECONDS and handler not in _warned:
+            _warned.add(handler)
             _log.warning(
                 "call %s keeps repeating a query on %s, but a running handler does not see what "
                 "others write. If it waits for a lock or a result, wait before the call, or raise "

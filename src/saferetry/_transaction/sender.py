@@ -82,6 +82,7 @@ class StatementSender(CommandObserver):
         self.last_error: BaseException | None = None
         self.transactions = 0
         self._session = session
+        self._label = label
         self._comment = str(label)
         self._tag = TransactionTag.for_call(label.app, label.digest)
         self._log = log
@@ -103,7 +104,7 @@ class StatementSender(CommandObserver):
 
     @cached_property
     def _polling(self) -> PollingWatch:
-        return PollingWatch(self._comment, self._log)
+        return PollingWatch(self._label, self._log)
 
     def send(self, operation: Operation) -> Steps[Any]:
         """Send a statement and return its result, retrying transient errors within the budget."""
