@@ -283,3 +283,17 @@ def test_topic_of_a_file_that_is_loaded_twice_has_the_newer_handler(tmp_path):
     other.write_text(file.read_text())
     with pytest.raises(ConfigurationError, match="has a handler already"):
         runpy.run_path(str(other), {"app": app}, run_name="other")
+
+
+def test_function_that_autoreload_has_given_new_code_runs():
+    app = App("notebook", MockClient())
+    module = {"__name__": "prices", "app": app}
+    source = "@app.once(key='order')\ndef price(order):\n    return {}"
+    exec(source.format(30), module)
+    imported = module["price"]
+    assert imported(1) == 30
+
+    exec(source.format(40), module)
+    imported.__code__ = module["price"].__code__  # as IPython does
+
+    assert [imported(1), imported(2)] == [30, 40]

@@ -149,3 +149,15 @@ async def test_key_function_may_bind_a_value_as_a_default(service, key):
 
     await done(place(7))
     assert [record["key"] for record in service.records.distinct("_id")] == ["north/7"]
+
+
+async def test_numpy_integer_gets_our_own_error(service):
+    class int64:  # noqa: N801, PLW1641 - it compares as NumPy's does
+        def __eq__(self, other):
+            raise ValueError("The truth value of an empty array is ambiguous")
+
+    @service.once()
+    async def handle(key): ...
+
+    with pytest.raises(TypeError, match=r"an idempotency key must be .* not int64"):
+        await done(handle(int64()))
