@@ -22,6 +22,7 @@ Attributes = Mapping[str, str | int]
 _BAGGAGE_HEADER = "baggage"
 
 _received_baggage = ContextVar[Mapping[str, object]]("saferetry_received_baggage")
+_callers_context: ContextVar[Context] = ContextVar("saferetry_callers_context")
 
 
 class ConsumerSpan(NamedTuple):
@@ -54,7 +55,7 @@ class Tracer:
         """Start a span that continues the trace in a message's headers, or else a new trace."""
         carrier = {key: value.decode(errors="replace") for key, value in headers if value}
         # Not the current context: under ddtrace, that still has the previous message's baggage.
-        received = self._propagate.extract(carrier, self._context.Context())
+        received = self._propagate.extract(carrier, _callers_context.get(self._context.Context()))
         span = self._tracer.start_span(
             name,
             context=received,
@@ -98,6 +99,10 @@ class Tracer:
             span.set_status(self._trace.StatusCode.ERROR)
         span.end()
 
+    def context_without_span(self) -> Context:
+        """Return the current context, in a form in which a new span starts a new trace."""
+        return self._trace.set_span_in_context(self._trace.INVALID_SPAN)
+
     def _is_baggage_as_received(self) -> bool:
         received = _received_baggage.get(None)
         return bool(received) and received == self._baggage.get_all()
@@ -110,6 +115,17 @@ def enable(provider: TracerProvider | None) -> None:
     """Record spans from now on, with the global provider unless another is given."""
     global tracer  # noqa: PLW0603 - like OpenTelemetry's own, this setting is for the process
     tracer = Tracer(provider)
+
+
+@contextmanager
+def keeping_callers_baggage() -> Iterator[None]:
+    """Let the messages and calls that a test processes in this block see that test's baggage."""
+    token = None if tracer is None else _callers_context.set(tracer.context_without_span())
+    try:
+        yield
+    finally:
+        if token is not None:
+            _callers_context.reset(token)
 
 
 def untraced() -> AbstractContextManager[object]:

@@ -13,6 +13,7 @@ from saferetry._driver.backend import is_async
 from saferetry._driver.binding import current_transaction
 from saferetry._outbox.store import IS_MESSAGE, IS_WAITING_CALL, OutboxStore
 from saferetry._registry import registry_of
+from saferetry._runtime.tracing import keeping_callers_baggage
 from saferetry.app import App
 from saferetry.testing._mock_client import MockClient, real_client_guard
 
@@ -45,7 +46,8 @@ def drain(app: App) -> Any:
 
 
 def _drain(app: App, store: OutboxStore) -> Steps[list[PublishedMessage]]:
-    yield from _run_calls(app, store)
+    with keeping_callers_baggage():
+        yield from _run_calls(app, store)
     collection = store.collection
     messages = yield collection.find({"app": app.name, **IS_MESSAGE}, sort=store.order).to_list
     yield partial(collection.delete_many, {"_id": {"$in": [each["_id"] for each in messages]}})
