@@ -152,6 +152,7 @@ class KeyReusedError(SafeRetryError):
     - A model, dataclass or plain enum is compared by its class name and content, even if private.
     - A Kafka message is compared by its topic, key, value, timestamp and headers.
     - A database or collection is compared by name, and `self` by its class and its databases.
+      If `same` lists parameters, other databases only cause a warning.
 
     These differences are ignored, because a genuine repeat can have them:
 

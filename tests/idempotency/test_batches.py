@@ -832,3 +832,25 @@ async def test_messages_are_freed_without_the_cycle_collector(service):
     await done(write([consumed]))
     del consumed
     await service.wait_until(lambda: reference() is None)  # the event loop may still hold a step
+
+
+async def test_models_that_faststream_has_decoded_are_reset_in_place(service):
+    class Basket(pydantic.BaseModel):
+        lines: list[str]
+
+    @service.once(None, retry_on=TimeoutError)
+    async def ship(baskets, message=Depends(raw_message)):  # noqa: B008
+        for basket in baskets:
+            await service.insert(basket.lines.pop())
+        if service.runs == 1:
+            raise TimeoutError
+        return baskets[0] is first
+
+    first, second = Basket(lines=["book", "pen"]), Basket(lines=["lamp"])
+    assert await done(ship([first, second], StreamMessage((record(1), record(2)), [])))
+    assert service.stored() == ["lamp", "pen"]
+    assert first.lines == ["book"]
+
+
+def raw_message(message: KafkaMessage):
+    return message

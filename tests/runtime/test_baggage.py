@@ -3,11 +3,12 @@
 import pytest
 from opentelemetry import baggage, context
 
-from saferetry import AsyncMongoClient, MongoClient
+from saferetry import App, AsyncMongoClient, MongoClient
+from saferetry.testing import AsyncMockClient, MockClient, drain, feed_async
 from tests.consumer.waiting import both_apis
 from tests.runtime.telemetry import baggage_headers, finished_spans, produce_with_baggage, receipts
 from tests.support import eventually
-from tests.support.driving import Api
+from tests.support.driving import Api, done
 
 __all__ = ["finished_spans", "receipts"]
 
@@ -55,3 +56,28 @@ def test_a_handler_can_publish_other_baggage_than_it_has_received(shop, receipts
     with shop.running(app):
         published = shop.read(receipts, 2)
     assert baggage_headers(published) == [[b"tenant=south"], [b"tenant=west"]]
+
+
+@both_apis
+async def test_feed_and_drain_keep_the_baggage_that_a_test_sets(api_name):
+    api = Api(api_name)
+    app = App("baggage", AsyncMockClient() if api.is_async else MockClient())
+    seen = []
+
+    @app.after_commit
+    def notify():
+        seen.append(dict(baggage.get_all()))
+
+    @app.topic("orders")
+    @api.function
+    async def on_order(message):
+        seen.append(dict(baggage.get_all()))
+        notify()
+
+    token = context.attach(baggage.set_baggage("tenant", "north"))
+    await feed_async(app, "orders", "book")
+    context.detach(token)
+    token = context.attach(baggage.set_baggage("user", "7"))
+    await done(drain(app))
+    context.detach(token)
+    assert seen == [{"tenant": "north"}, {"tenant": "north", "user": "7"}]

@@ -110,3 +110,21 @@ def closure_of(function: Callable[..., Any]) -> dict[str, Any]:
         with contextlib.suppress(ValueError):  # not assigned yet
             variables[function.__code__.co_freevars[index]] = cell.cell_contents
     return variables
+
+
+def explain_hidden_coroutine(function: Callable[..., Any]) -> str | None:
+    """Return the cause and the remedy if a decorator makes an `async def` a plain function."""
+
+    def hides(layer: object) -> bool:
+        return inspect.iscoroutinefunction(getattr(layer, "__wrapped__", None))
+
+    wrapper = inspect.unwrap(function, stop=hides)
+    if not (inspect.isfunction(wrapper) and hides(wrapper)):
+        return None
+    name = wrapper.__code__.co_qualname  # `functools.wraps` has replaced its `__qualname__`
+    is_generated = name == function.__name__  # as Prometheus's wrappers are
+    culprit = "a decorator below saferetry's" if is_generated else f"the wrapper {name}"
+    return (
+        f"is a plain function, because {culprit} hides its `async def`: replace that decorator "
+        "with a `with` block inside the function, or make its wrapper async"
+    )

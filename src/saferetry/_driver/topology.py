@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from bson import ObjectId
@@ -9,6 +10,8 @@ from pymongo.errors import AutoReconnect
 from pymongo.server_description import ServerDescription
 
 from saferetry._driver.types import Address, AnyClient
+
+_DATABASE_PACKAGES = ("pymongo.", "mongomock.", "saferetry.")
 
 STANDALONE_REMEDY = (
     "Make it a replica set of one member, which keeps its data. saferetry's docs/replica-set.md "
@@ -82,13 +85,23 @@ def set_up_mistake(client: AnyClient) -> str | None:
     return None
 
 
+def namespaces_among(values: Iterable[object]) -> set[str]:
+    """Return the names of the databases and collections, without evaluating any lazy proxy."""
+    return {
+        namespace
+        for value in values
+        if str(type(value).__module__).startswith(_DATABASE_PACKAGES)
+        if (namespace := namespace_of(value))
+    }
+
+
 def namespace_of(value: Any) -> str | None:
     """Return the name of a database or collection object, "" for a client, otherwise None.
 
     The objects may be PyMongo's or mongomock's.
     """
     value_class = value.__class__
-    if value_class.__module__.startswith(("pymongo.", "mongomock.", "saferetry.")):
+    if value_class.__module__.startswith(_DATABASE_PACKAGES):
         match value_class.__name__.removeprefix("Async"):
             case "Collection":
                 return str(value.full_name)

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from saferetry._driver.types import AnyClient, Document
 from saferetry._identity.fingerprint import MESSAGE_FIELD, TIMESTAMP_FIELD, Fingerprint, MessageMark
 from saferetry._identity.names import QualifiedName
+from saferetry._identity.receivers import are_distinct, warn_of_shared_key
 from saferetry._identity.values import compared_generated_fields
 from saferetry._values.codec import ValueCodec
 from saferetry._values.serialization import round_trip
@@ -52,6 +53,7 @@ class CallIdentity:
         fingerprint: the hashes of the arguments; None for a consumer's batch.
         function: the handler's qualified name.
         databases: for a method, the databases that its object refers to.
+        requires_same_databases: whether a record with others is refused, or causes a warning.
         is_message: whether an argument is a Kafka message or a list of them, whatever the key.
         message: describes the message whose position is the key, if there is one.
         duplicate_mark: describes the call's messages if none has the key as its position.
@@ -72,6 +74,7 @@ class CallIdentity:
     fingerprint: Fingerprint | None = None
     function: QualifiedName = field(default_factory=QualifiedName)
     databases: tuple[str, ...] = ()
+    requires_same_databases: bool = True
     is_message: bool = False
     message: MessageMark | None = None
     duplicate_mark: DuplicateMark | None = None
@@ -202,10 +205,11 @@ class CallIdentity:
         return f". A default factory may give each call another {', '.join(names)}: pass it"
 
     def _check_same_databases(self, record: Document) -> None:
-        stored_databases = set(record.get("databases", ()))
-        databases = set(self.databases)
-        # A subset matches, because an object may open some of its databases lazily.
-        if not (stored_databases <= databases or databases <= stored_databases):
+        if not are_distinct(set(record.get("databases", ())), set(self.databases)):
+            return
+        if not self.requires_same_databases:
+            warn_of_shared_key((self.app, self.handler), "an object with another database")
+        else:
             raise KeyReusedError(
                 f"{self.handler}: an object with another database has used this idempotency key. "
                 "Put the tenant into the key"

@@ -42,7 +42,7 @@ def definition_of(function: Callable[..., Any]) -> Definition:
     constants = [
         (name, _describe(value, [*layers]))
         for layer in layers
-        for name, value in _captured_by(layer).items()
+        for name, value in captured_by(layer).items()
         if isinstance(value, _CONSTANT_TYPES) or namespace_of(value)
     ]
     return Definition(tuple(layer.__code__ for layer in layers), tuple(constants))
@@ -65,7 +65,8 @@ def _layers_of(function: Any) -> list[Any]:
     return [layer for layer in layers if type(layer) is FunctionType]
 
 
-def _captured_by(function: Callable[..., Any]) -> dict[object, object]:
+def captured_by(function: Callable[..., Any]) -> dict[object, object]:
+    """Return the values in a function's defaults and closure."""
     values: dict[object, object] = dict(enumerate(function.__defaults__ or ()))
     values.update((function.__kwdefaults__ or {}).items())
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
@@ -84,7 +85,7 @@ def _describe(value: Any, seen: list[Any]) -> object:
         if any(value is each for each in seen):
             return value.__qualname__
         seen.append(value)
-        captured = _captured_by(value).items()
+        captured = captured_by(value).items()
         return value.__code__, [(name, _describe(each, seen)) for name, each in captured]
     if isinstance(value, (*_CONSTANT_TYPES, float)):
         return repr(value)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Mapping, Sequence
 from inspect import Parameter
 from typing import Any
 
 import bson
 
-from saferetry._base.signatures import signature_of
+from saferetry._base.signatures import explain_hidden_coroutine, signature_of
 from saferetry._base.steps import Steps
 from saferetry._base.validation import require
 from saferetry._driver.backend import is_async
@@ -28,6 +29,8 @@ _MAX_SECONDS = 100 * 365 * 86_400  # stands in for infinity, which the server ca
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD, Parameter.VAR_POSITIONAL)
 _NAMED = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 
+_log = logging.getLogger("saferetry")
+
 
 class AfterCommitFunction:
     """A function decorated with `App.after_commit`, which describes the arguments. Thread-safe.
@@ -45,6 +48,7 @@ class AfterCommitFunction:
         self.lease = min(lease, _MAX_SECONDS)
         self.is_async = inspect.iscoroutinefunction(function)
         self._function = function
+        self._pending_warning = None if self.is_async else explain_hidden_coroutine(function)
 
         declared = signature_of(function).parameters
         parameters = [each for each in declared.values() if each.name != _KEY_PARAMETER]
@@ -63,6 +67,10 @@ class AfterCommitFunction:
             is_async(client) or not self.is_async,
             f"{self.name} is a coroutine function: its app needs an AsyncMongoClient",
         )
+        # Not an error, because the wrapper may run the coroutine itself.
+        if self._pending_warning and is_async(client):
+            _log.warning("%s %s", self.name, self._pending_warning)
+            self._pending_warning = None
 
     def would_block_loop(self, client: AnyClient) -> bool:
         """Return whether it must run in a thread, and not in the client's event loop."""

@@ -1,0 +1,73 @@
+"""Finds decorators above `@app.topic`, which the consumer does not call.
+
+The handler's name in its module shows what has become of it. Where that says nothing, as for a
+local function or a wrapper without `functools.wraps`, the line of our decorator tells whether it
+is the first one.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable
+from types import FrameType
+from weakref import WeakKeyDictionary, WeakSet
+
+from saferetry._base.objects import dict_of
+from saferetry._consumer.topic import Topic
+from saferetry._idempotency.decorated import DecoratedFunction
+from saferetry._identity.definitions import module_of
+
+_Function = Callable[..., object]
+
+# Both hold bare functions, because one can have an `@app.topic` for each of several topics.
+_has_line_above: WeakKeyDictionary[_Function, bool] = WeakKeyDictionary()
+_warned: WeakSet[_Function] = WeakSet()
+
+_log = logging.getLogger("saferetry")
+
+
+class TopicFunction(DecoratedFunction):
+    """The result of `@app.topic`."""
+
+
+def note_decoration(function: _Function, caller: FrameType) -> None:
+    """Note where `@app.topic` stands. Of several, the uppermost is applied last, and counts."""
+    bare = inspect.unwrap(function)
+    if not inspect.isfunction(bare) or bare.__code__ not in caller.f_code.co_consts:
+        return
+    first_line = bare.__code__.co_firstlineno  # that of its first decorator
+    last_line = max(line or 0 for _, _, line in bare.__code__.co_lines())
+    _has_line_above[bare] = first_line < caller.f_lineno < last_line
+
+
+def warn_of_upper_decorator(topic: Topic) -> None:
+    """Warn, once for each handler, if the topic's messages bypass one of its decorators."""
+    function = topic.handler.function
+    bare = inspect.unwrap(function)
+    if inspect.isfunction(bare) and bare not in _warned and _has_upper_decorator(function, bare):
+        _warned.add(bare)
+        _log.warning(
+            "%s has a decorator above @app.topic(%r), which the consumer does not call. If it is "
+            "meant for the messages, move it below; replace a retry decorator with retry_on=(...)",
+            topic.handler.origin,
+            topic.name,
+        )
+
+
+def _has_upper_decorator(function: _Function, bare: _Function) -> bool:
+    outermost, *inner_names = function.__qualname__.split(".")
+    named = module_of(function).get(outermost)
+    for name in inner_names:
+        named = dict_of(named).get(name)
+    while isinstance(named, TopicFunction | staticmethod):
+        named = named.__wrapped__
+        if named is function:
+            return False
+    if inspect.isfunction(named) and inspect.unwrap(named) is bare:
+        return isinstance(inspect.unwrap(named, stop=_is_topic_function), TopicFunction)
+    return _has_line_above.get(bare, False)
+
+
+def _is_topic_function(layer: object) -> bool:
+    return isinstance(layer, TopicFunction)

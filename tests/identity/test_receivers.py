@@ -1,0 +1,124 @@
+"""Two objects or closures that share a handler's keys."""
+
+import gc
+import logging
+import weakref
+from types import SimpleNamespace
+
+import pytest
+from django.utils.functional import SimpleLazyObject
+
+from saferetry.testing import make_message
+from tests.support.driving import done
+from tests.support.manual import BLOCK, ROOT
+from tests.support.service import sync_only
+
+
+def message(offset):
+    return make_message("book", offset=offset, timestamp=1)
+
+
+def warnings(caplog):
+    return [line for line in caplog.messages if "a call was skipped because" in line]
+
+
+@pytest.fixture
+def sink(service):
+    class Sink:
+        def __init__(self, held):
+            self.held = held
+
+        @service.once(None)
+        async def handle(self, delivery):
+            await done(service.db.c.insert_one({}))
+
+        @service.once("order", same=("cents",))
+        async def book(self, order, cents, log=None):
+            return cents
+
+        def book_through_a_wrapper(self, *args):
+            return vars(Sink)["book"](self, *args)
+
+    return Sink
+
+
+@pytest.mark.parametrize("pack", [lambda each: each, lambda each: [each]], ids=["message", "poll"])
+async def test_a_second_object_with_another_collection_warns_once(service, sink, caplog, pack):
+    for offset in range(2):
+        await done(sink(service.db.rows).handle(pack(message(offset))))
+        await done(sink(service.db.audit).handle(pack(message(offset))))
+    assert len(warnings(caplog)) == 1
+
+
+async def test_a_second_consumer_warns_when_it_catches_up(sink, caplog):
+    for each in (sink("rows"), sink("audit")):
+        for offset in range(10):
+            await done(each.handle(message(offset)))
+    assert len(warnings(caplog)) == 1
+
+
+async def test_two_closures_from_one_factory_warn(service, caplog):
+    def create(repository):
+        async def async_handle(delivery):
+            await repository.rows.insert_one({})
+
+        def handle(delivery):
+            repository.rows.insert_one({})
+
+        return service.app.once()(async_handle if service.api.is_async else handle)
+
+    for rows in (service.db.rows, service.db.audit):
+        await done(create(SimpleNamespace(rows=rows))(message(0)))
+    assert len(warnings(caplog)) == 1
+
+
+async def test_a_redelivery_neither_warns_nor_keeps_an_object_alive(service, sink, caplog):
+    first = sink(service.db.rows)
+    await done(first.handle(message(0)))
+    await done(first.handle(message(0)))
+    first = weakref.ref(first)
+    gc.collect()
+    await done(sink(service.db.rows).handle(message(0)))
+    assert first() is None
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize("method", ["book", "book_through_a_wrapper"])
+async def test_another_database_warns_although_same_lists_parameters(service, sink, caplog, method):
+    """It is no error, because one ledger may also have a database for each month."""
+    north, south = (getattr(sink(service.client[name]), method) for name in ("north", "south"))
+    for book in (north, south, south):
+        assert await done(book(7, 30, logging.getLogger())) == 30
+    (warning,) = warnings(caplog)
+    assert "another database" in warning
+
+
+async def test_a_lazy_attribute_is_not_loaded_before_the_transaction(sink):
+    loads = []
+    await done(sink(SimpleLazyObject(lambda: loads.append(1))).book(7, 30))
+    assert loads == []
+
+
+@sync_only
+async def test_the_manuals_recipe_serves_both_sinks_and_keeps_completed_work(
+    service, caplog, monkeypatch
+):
+    class Sink:
+        @service.app.once()
+        def handle(self, message):
+            service.db.rows.insert_one({"value": message.value()})
+
+    Sink().handle(message(0))
+    monkeypatch.setattr("saferetry._identity.names._owners", {})  # as after a deployment
+    gc.collect()
+    page = (ROOT / "docs/idempotent-handlers.md").read_text(encoding="utf-8")
+    (recipe,) = [code for _, title, code in BLOCK.findall(page) if title == "sinks.py"]
+    program = {"__name__": "sinks", "app": service.app, "db": service.db}
+    exec(recipe, program)
+
+    for offset in (0, 1, 1):
+        for each in program["sinks"]:
+            each.handle(message(offset))
+
+    assert service.stored("value", "rows") == service.stored("value", "audit") == [b"book"] * 2
+    assert caplog.messages == []
