@@ -1,11 +1,14 @@
-"""Runs pytest in a process of its own, as a user would."""
+"""Runs pytest in a process of its own, as a user would, and matches a report to its lines."""
 
+import inspect
 import os
 import subprocess
 import sys
 from dataclasses import dataclass
 from pathlib import Path
 from xml.etree import ElementTree as ET
+
+from tests.support import driving
 
 ROOT = Path(__file__).parents[2]
 OPTION = ("-p", "saferetry.pytest_plugin", "--saferetry-rerun")
@@ -44,6 +47,16 @@ def run_pytest(folder, *arguments, **environment):
     }
     assert process.returncode == bool(failures), process.stdout + process.stderr
     return Run(process.stdout, {case.get("name") for case in cases} - set(failures), failures)
+
+
+def done(call):
+    """Like `driving.done`, but without a frame that would count as the application's line."""
+    return call if inspect.isawaitable(call) else driving.done(call)
+
+
+def places_in(summary):
+    """Return the lines that a summary lists, without their folders."""
+    return [each.rpartition("/")[2] for each in summary.splitlines() if each.startswith("  ")]
 
 
 def line_of(file, marker):

@@ -78,8 +78,9 @@ def test_each_example_of_the_rules_has_the_documented_result(save, tmp_path):
     )
     assert wrong == dict(re.findall(r"^\| \[(.+?)\]\S+ \| \*\*(\w+)", PAGE, re.MULTILINE))
     assert right == dict.fromkeys(rules, "Missed") | {COUNTING: "Listed"}
+    assert len(re.findall(r"Right\d+\.py:", run.summary)) == 1
     for rule, link in re.findall(r"\[(.+?)\]\((\S+)\) \| \*\*Fails\*\*(?!, as in any run)", PAGE):
-        assert f"See docs/{link}" in run.failures[f"test_Wrong{rules.index(rule)}"]
+        assert f"See saferetry's docs/{link}" in run.failures[f"test_Wrong{rules.index(rule)}"]
 
 
 @pytest.fixture
@@ -91,11 +92,8 @@ def example(save):
 @pytest.mark.usefixtures("example")
 def test_the_output_in_the_manual_is_real(tmp_path):
     output = run_pytest(tmp_path, *OPTION).output
-    pages = ("rerun-tests.md", "handler-rules.md", "existing-application.md", "../README.md")
-    for page in pages:
-        blocks = BLOCK.findall((ROOT / "docs" / page).read_text(encoding="utf-8"))
-        (shown,) = (text for _, _, text in blocks if "shop.py:" in text)
-        assert shown in output, output
+    (shown,) = (text for _, _, text in BLOCK.findall(PAGE) if "shop.py:" in text)
+    assert shown in output, output
 
 
 @pytest.mark.usefixtures("example")

@@ -1,7 +1,6 @@
 """Forced reruns and their findings, sync and async, on a server and in memory."""
 
 import asyncio
-import inspect
 import itertools
 import json
 from contextlib import suppress
@@ -15,35 +14,11 @@ from pymongo.errors import DuplicateKeyError
 from saferetry import App, events, outside_transaction
 from saferetry._rerun.findings import Findings
 from saferetry._rerun.report import summary
-from saferetry._rerun.rerunner import Rerunner
 from saferetry.errors import ConfigurationError, TransactionUsageError
 from saferetry.testing import AsyncMockClient, MockClient, deliver_twice, feed_async, make_message
-from tests.rerun.running import line_of
-from tests.support import driving
-from tests.support.driving import api
-from tests.testing.conftest import in_memory, on_server
-
-__all__ = ["api", "in_memory", "on_server"]
+from tests.rerun.running import done, line_of
 
 line = partial(line_of, __file__)
-
-
-def done(call):
-    """Like `driving.done`, but without a frame that would count as the application's line."""
-    return call if inspect.isawaitable(call) else driving.done(call)
-
-
-@pytest.fixture
-def found():
-    """Force reruns, and return the function that gives their findings."""
-    rerunner = Rerunner()
-    with rerunner.installed():
-        yield rerunner.take_findings
-
-
-@pytest.fixture(params=["in_memory", pytest.param("on_server", marks=pytest.mark.server)])
-def shop(request, api):
-    return request.getfixturevalue(request.param)
 
 
 @pytest.fixture

@@ -52,6 +52,7 @@ SLOW = (
     "identity/test_loaded_twice.py",
     "rerun/test_manual.py",
     "rerun/test_plugin.py",
+    "rerun/test_summary.py",
     # They start and stop many consumers.
     "cli/test_seek.py",
     "compatibility/test_kafka_",

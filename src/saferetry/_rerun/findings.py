@@ -24,17 +24,23 @@ class Findings:
         reruns: the handler's first line and name, for each call that was made to run again.
         unchecked: the name, for each of those calls that overlapped with other writers.
         breaches: the messages that fail the test.
+        excused: those messages, if the test was skipped or expected to fail.
         rollbacks: pairs of an exception and a write that it has rolled back.
         tasks: pairs of a place that has queued a Celery task, and its handler.
+        requests: the same for each HTTP request that may change something.
         searches: the same for each search in a collection that the handler had written to.
+        covered: the app and the name of each handler that has run twice, even inside another.
     """
 
     reruns: list[tuple[str, str]] = field(default_factory=list)
     unchecked: list[str] = field(default_factory=list)
     breaches: list[str] = field(default_factory=list)
+    excused: list[str] = field(default_factory=list)
     rollbacks: list[tuple[str, str]] = field(default_factory=list)
     tasks: list[tuple[str, str]] = field(default_factory=list)
+    requests: list[tuple[str, str]] = field(default_factory=list)
     searches: list[tuple[str, str]] = field(default_factory=list)
+    covered: list[tuple[str, str]] = field(default_factory=list, compare=False)
 
     def extend(self, other: Findings) -> None:
         """Add other findings to these."""

@@ -6,12 +6,13 @@ import re
 import textwrap
 import traceback
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from saferetry._base.tracebacks import chain_of
 from saferetry._rerun.findings import Findings, Write
 
 _WIDTH = 88
+_MAX_MISSED = 50  # names of handlers, which fill about ten lines
 
 _RAISING = "docs/handler-rules.md#do-not-raise-after-a-write-that-you-want-to-keep"
 _EFFECTS = "docs/handler-rules.md#send-email-and-messages-after-the-commit"
@@ -21,10 +22,16 @@ _STREAMS = "docs/handler-rules.md#read-files-and-streams-before-the-call"
 _COUNTING = "docs/handler-rules.md#write-a-shared-document-before-you-count"
 _CORRECT_TESTS = "docs/rerun-tests.md#correct-tests-that-fail"
 
+# Whoever only adds the decorator loses the effect, so the worker is part of each such remedy.
+_AFTER_COMMIT = (
+    "an @app.after_commit function, and deploy `saferetry run`, without which that function "
+    "never runs."
+)
+
 
 def _advice(text: str, *links: str) -> str:
-    lines = textwrap.wrap(text, _WIDTH, break_on_hyphens=False)
-    return "\n".join([*lines, *(f"See {link}" for link in links)])
+    lines = textwrap.wrap(text, _WIDTH, break_on_hyphens=False, break_long_words=False)
+    return "\n".join([*lines, *(f"See saferetry's {link}" for link in links)])
 
 
 _LEFTOVERS = _advice(
@@ -42,28 +49,31 @@ _USED_UP_MOCK = _advice(
     _CORRECT_TESTS,
 )
 _OTHER_CLUSTER = _advice(
-    "Move the write into an @app.after_commit function. If it may be repeated, make it in "
-    "`with saferetry.outside_transaction():`.",
+    f"Move the write into {_AFTER_COMMIT}",
     _EFFECTS,
 )
 _OWN_ASSERTION = _advice(
     "If this test passes without --saferetry-rerun, look for an email, a request or a task that "
-    "each attempt repeats, and move it into an @app.after_commit function. A worker makes such "
-    "calls, and in a test saferetry.testing.drain does. Also look for a change to a cache, a "
-    "global or an object from before the call. If the test only counts something harmless, such "
-    "as lookups or log lines, the handler is correct.",
+    f"each attempt repeats. Move it into {_AFTER_COMMIT} In a test, call saferetry.testing.drain. "
+    "Also look for a change to a cache, a global or an object from before the call. If the test "
+    "only counts something harmless, such as lookups or log lines, the handler is correct.",
     _EFFECTS,
     _MEMORY,
     _CORRECT_TESTS,
 )
 _REVIEW_ROLLBACKS = _advice(
     "Should any of these writes stay? Then return the outcome from the handler, and raise after "
-    "the call.",
+    "the call. That outcome is final: a retry with the same key gets it too.",
     _RAISING,
 )
 _REVIEW_TASKS = _advice(
-    "Each attempt queues the task again, and a worker can run it before the commit. Queue it in an "
-    "@app.after_commit function.",
+    "Each attempt queues the task again, and Celery can run it before the commit. Queue it in "
+    f"{_AFTER_COMMIT}",
+    _EFFECTS,
+)
+_REVIEW_REQUESTS = _advice(
+    "Each attempt sends the request again, and no rollback undoes it. If it changes something, "
+    f"send it in {_AFTER_COMMIT}",
     _EFFECTS,
 )
 _REVIEW_SEARCHES = _advice(
@@ -125,16 +135,26 @@ def ran_twice(handlers: Iterable[tuple[str, str]]) -> str:
     return "\n".join([heading, *places, _OWN_ASSERTION])
 
 
-def summary(findings: Findings) -> str:
-    """Return the number of reruns, and the places to review."""
+def summary(findings: Findings, missed: Sequence[str] = (), *, is_verbose: bool = False) -> str:
+    """Return the number of reruns, the handlers that have had none, and the places to review.
+
+    The places come last, so that they stay on the screen.
+    """
     paragraphs = [_totals(findings)]
+    if missed:
+        paragraphs.append(_not_checked(missed, is_verbose=is_verbose))
     for heading, places, advice in (
         ("writes that an exception has rolled back", _rollbacks(findings), _REVIEW_ROLLBACKS),
         ("Celery tasks that a handler queues", _with_handlers(findings.tasks), _REVIEW_TASKS),
+        ("HTTP requests that a handler sends", _with_handlers(findings.requests), _REVIEW_REQUESTS),
         ("searches that follow a write", _with_handlers(findings.searches), _REVIEW_SEARCHES),
     ):
         if lines := list(places):
             paragraphs.append("\n".join([f"To review: {heading}", *lines, advice]))
+    paragraphs += [
+        f"To review: found in a test that was skipped or expected to fail\n{breach}"
+        for breach in sorted(set(findings.excused))
+    ]
     return "\n\n".join(paragraphs)
 
 
@@ -152,6 +172,14 @@ def _totals(findings: Findings) -> str:
             f"{_tally(findings.unchecked)}."
         )
     return _advice(text)
+
+
+def _not_checked(handlers: Sequence[str], *, is_verbose: bool) -> str:
+    shown = handlers if is_verbose else handlers[:_MAX_MISSED]
+    text = f"{_number(len(handlers), 'handler')} not checked by a rerun: {', '.join(shown)}"
+    if hidden := len(handlers) - len(shown):
+        text += f", and {hidden} more (use -v, without -q, to see all)"
+    return _advice(f"{text}.")
 
 
 def _rollbacks(findings: Findings) -> Iterator[str]:

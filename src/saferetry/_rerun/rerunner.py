@@ -10,25 +10,34 @@ twice, but its second attempt is not judged.
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
 from saferetry._base.steps import Steps
 from saferetry._driver.binding import current_transaction
 from saferetry._driver.outside import left_transactions
-from saferetry._driver.types import AnyClient
+from saferetry._driver.types import AnyClient, AnySession
 from saferetry._idempotency.invocation import Fallback
 from saferetry._idempotency.model import Committed, Failed, Outcome, Unavailable, UnitOfWork
 from saferetry._idempotency.observers import CallObserver, observers
+from saferetry._identity.call import CallIdentity
 from saferetry._rerun import report
 from saferetry._rerun.celery_tasks import TaskWatch
 from saferetry._rerun.findings import Findings, Write
+from saferetry._rerun.http_requests import RequestWatch
+from saferetry._rerun.rejections import without_rejected
 from saferetry._rerun.trace import Trace, TracedStaging
 from saferetry._rerun.watching import count_writes, watching
-from saferetry._rerun.work import calls_in, is_divided_after_failure, is_handlers_failure
+from saferetry._rerun.work import (
+    calls_in,
+    is_divided_after_failure,
+    is_handlers_failure,
+    runs_handler,
+)
 from saferetry._transaction.base import Transaction
 from saferetry._transaction.budget import RetryBudget
 from saferetry.errors import SafeRetryError
@@ -51,12 +60,20 @@ class _Call:
 
 @dataclass(frozen=True, slots=True)
 class _Attempt:
-    """An attempt that is running."""
+    """An attempt that is running.
+
+    Attributes:
+        callers_error: the error that the caller was handling when the attempt began.
+        raised: each error that has rolled writes back, and the work that it has ended. The
+            innermost handler comes first.
+    """
 
     work: UnitOfWork
     transaction: Transaction
     call: _Call
     trace: Trace
+    callers_error: BaseException | None = field(default_factory=sys.exception)
+    raised: list[tuple[BaseException, UnitOfWork]] = field(default_factory=list)
 
 
 class Rerunner(CallObserver):
@@ -68,11 +85,12 @@ class Rerunner(CallObserver):
         self._running: dict[object, _Attempt] = {}  # by transaction
         self._calls = WeakKeyDictionary[RetryBudget, _Call]()  # a call's attempts share a budget
         self._tasks = TaskWatch(self._on_task)
+        self._requests = RequestWatch(self._on_request)
 
     @contextmanager
     def installed(self) -> Iterator[None]:
         """Force reruns during this block."""
-        with watching(self), closing(self._tasks):
+        with watching(self), closing(self._tasks), closing(self._requests):
             yield
 
     def take_findings(self) -> Findings:
@@ -139,15 +157,38 @@ class Rerunner(CallObserver):
         attempt = self._running.get(transaction)
         if not attempt or is_divided_after_failure(work) or not is_handlers_failure(work, error):
             return
-        if attempt.call.first is None:  # otherwise it is listed already, or caused by the rerun
-            trace = attempt.trace
-            cause = f"{trace.lines.origin_of(error)}: {type(error).__name__} in {trace.handler}"
-            self._findings.rollbacks += [(cause, str(write)) for write in trace.writes(scope)]
+        if attempt.call.first is not None:
+            return  # it is listed already, or caused by the rerun
+        attempt.raised.append((error, work))
+        cause = _cause_of_rollback(attempt, error)
+        trace = attempt.trace
+        writes = without_rejected(trace.writes(scope), trace.lines, error, attempt.callers_error)
+        self._findings.rollbacks += [(cause, str(write)) for write in writes]
+
+    def before_save(self, identity: CallIdentity, session: AnySession) -> None:  # noqa: ARG002
+        """Note a nested handler that has done its work in a second attempt."""
+        attempt = self._current()
+        if attempt is not None and attempt.call.first is not None:
+            self._note_covered(identity)
+
+    def _note_covered(self, identity: CallIdentity) -> None:
+        self._findings.covered.append((str(identity.app), str(identity.handler)))
 
     def _on_task(self, name: str) -> None:
-        if attempt := self._current():
-            place = f"{attempt.trace.lines.current()}: {name}"
-            self._findings.tasks.append((place, attempt.trace.handler))
+        self._findings.tasks += self._places_of(name)
+
+    def _on_request(self, method: str) -> None:
+        self._findings.requests += self._places_of(method)
+
+    def _places_of(self, effect: str) -> Iterator[tuple[str, str]]:
+        """Yield the running line with each handler whose rerun would repeat it.
+
+        A rerun also repeats a block of `outside_transaction`.
+        """
+        for transaction in _enclosing_transactions():
+            attempt = self._running.get(transaction)
+            if attempt is not None and not transaction.has_ended:
+                yield f"{attempt.trace.lines.current()}: {effect}", attempt.trace.handler
 
     def _current(self) -> _Attempt | None:
         """Return the attempt that the running code belongs to."""
@@ -160,6 +201,7 @@ class Rerunner(CallObserver):
         is_fallback = isinstance(work, Fallback)
         with self._lock:
             self._tasks.connect_if_imported()
+            self._requests.connect_if_imported()
             call = self._calls.get(transaction.budget)
             if call is None or call.is_fallback != is_fallback:
                 call = self._calls[transaction.budget] = _Call(is_fallback)
@@ -187,6 +229,8 @@ class Rerunner(CallObserver):
             else:
                 handler = (trace.lines.definition, trace.handler)
                 findings.reruns += [handler] * calls_in(attempt.work)
+                if runs_handler(attempt.work):
+                    self._note_covered(attempt.work.identity)
         elif isinstance(outcome, Committed):
             self._conclude(attempt, _difference(first, trace))
         elif (
@@ -211,6 +255,16 @@ def _difference(first: Trace, second: Trace) -> str | None:
     if before == after or (before < after and first.writes() == second.writes()):
         return None
     return report.different_writes(first.handler, (before, after), first.writes(), second.writes())
+
+
+def _cause_of_rollback(attempt: _Attempt, error: BaseException) -> str:
+    """Describe an error in the same words for each handler that it passes through."""
+    trace = attempt.trace
+    innermost = next(work for each, work in attempt.raised if each is error)
+    handler = innermost.identity.handler
+    if innermost is not attempt.work:
+        handler += f" (from {trace.handler})"
+    return f"{trace.lines.origin_of(error)}: {type(error).__name__} in {handler}"
 
 
 def _enclosing_transactions() -> set[Transaction]:

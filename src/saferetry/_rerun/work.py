@@ -34,6 +34,11 @@ def calls_in(work: UnitOfWork) -> int:
     return work.current_index + 1 if isinstance(work, _MessageBatch) else 1
 
 
+def runs_handler(work: UnitOfWork) -> bool:
+    """Return whether the work calls the handler itself, and not its `on_failure`."""
+    return _handler_of(work) is not None
+
+
 def is_handlers_failure(work: UnitOfWork, error: BaseException) -> bool:
     """Return whether an error is neither listed in `retry_on` nor caused by an outage."""
     handler = _handler_of(work)

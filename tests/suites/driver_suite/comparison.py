@@ -128,6 +128,7 @@ def run_suite(suite: Path, arguments: Collection[str], mode: str, log: Path) -> 
         command = [sys.executable, "-m", "pytest", "--override-ini=addopts="]
         command += ["-v", "--tb=short", f"--basetemp={folder}/tmp"]
         command += ["-p", "no:cacheprovider", "-p", "no:xdist", "-p", PLUGIN.stem]
+        command += ["-p", "no:rerunfailures"]  # it would repeat any test that is marked flaky
         command += arguments
         with log.open("w") as output:
             process = subprocess.run(
