@@ -111,6 +111,6 @@ def warn(subject: str, replacement: str, *, has_effect: bool = True) -> None:
         frame = frame.f_back
         level += 1
     state = "is deprecated" if has_effect else "is deprecated and has no effect"
-    message = f"{subject} {state}: use {replacement}. Read docs/upgrading.md before you change it"
+    message = f"{subject} {state}: use {replacement}. Read saferetry's docs/upgrading.md first"
     # Python hides most deprecation warnings, but an operator should learn of a dead option.
     warnings.warn(message, DeprecationWarning if has_effect else FutureWarning, stacklevel=level)

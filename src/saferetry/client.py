@@ -98,7 +98,8 @@ class _RetryingClientMixin(ClientHooks):
         warn_if_untested()
         if not options.retry_writes:
             _log.warning(
-                "retryWrites=false in the URI: a lost reply may duplicate a write. Remove it"
+                "retryWrites=false in the URI: a lost reply may duplicate a write. Remove it, "
+                "unless the server only imitates MongoDB, as DocumentDB does"
             )
         live_clients[id(self)] = cast("AnyClient", self)
         state = self._saferetry

@@ -311,11 +311,12 @@ _CERTIFICATE_PROBLEM = re.compile(
 )
 
 # Errors that the same operation would not get outside a transaction, with the remedy for each.
-_TOO_LARGE = "this is too large for one transaction: do less in one call."
+_TOO_LARGE = "this is too large for one transaction: do less in one call, each with its own key."
 TRANSACTION_LIMITS: Mapping[int | None, str] = {
     Code.OPERATION_NOT_SUPPORTED_IN_TRANSACTION: (
-        "a transaction does not support this operation: run it before or after the handler, or in "
-        "`with saferetry.outside_transaction():`."
+        "a transaction does not support this operation: write only to ordinary collections, or "
+        "run it before or after the handler. There, or in saferetry.outside_transaction(), it may "
+        "run twice."
     ),
     Code.TRANSACTION_TOO_LARGE: _TOO_LARGE,
     Code.TRANSACTION_TOO_LARGE_FOR_CACHE: _TOO_LARGE,

@@ -226,7 +226,8 @@ def _check_retryable_writes(client: MongoClient[_Document]) -> Finding:
         return Finding(
             "writes",
             "not retried: a lost reply may lead to a duplicate write",
-            "remove retryWrites=false from the URI",
+            "remove retryWrites=false from the URI, unless the server only imitates MongoDB, as "
+            "DocumentDB does",
             is_wrong=True,
         )
     if state_of(client).settings.disabled:
@@ -449,7 +450,7 @@ def _check_outbox_shards(database: Database[_Document]) -> Iterator[Finding]:
         yield Finding(
             "outbox",
             f"{OUTBOX_COLLECTION} spans several shards: messages may be sent out of order",
-            "unshard it, or drop it once it is empty and the apps are stopped",
+            "unshard it, or stop the apps and drop it if it is then empty",
             is_wrong=True,
         )
 

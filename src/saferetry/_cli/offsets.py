@@ -171,7 +171,7 @@ def skip(
     if destination is None:
         raise ConfigurationError(
             f"the handler of {topic!r} has no dead_letters, so skipped messages would be lost: "
-            "name an existing topic with --dead-letter-topic, or drop them with `saferetry seek`"
+            "name an existing topic with --dead-letter-topic"
         )
     settings = load_kafka_config(kafka)
     records = registry.records

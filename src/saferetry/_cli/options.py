@@ -86,7 +86,8 @@ def load_app(reference: str, uri: str | None = None) -> App:
         # Ignoring the option would change another database than the one that was asked for.
         require(
             uri in (None, os.environ.get(URI_VARIABLE)),
-            f"App {app.name!r} has a client of its own, which --uri cannot replace: omit --uri",
+            f"App {app.name!r} has a client of its own, which --uri cannot replace: omit --uri to "
+            "act on that client's database",
         )
         return app
 

@@ -85,8 +85,8 @@ class MarkerIdentity(CallIdentity):
             raise MarkerOfGuessedClient
         if self._content is not None and record.get("digest") not in (None, self._content):
             raise KeyReusedError(
-                f"{self.handler}: this key was used before for other content, perhaps because a "
-                "topic was recreated. Give the stream another epoch"
+                f"{self.handler}: this key was used before for other content. Only if its topic "
+                "was recreated, give the stream another epoch, which forgets its work"
             )
 
 

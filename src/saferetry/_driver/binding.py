@@ -84,11 +84,16 @@ class InnerTransaction(Protocol):
         """Undo its writes."""
 
 
-# Ends the remedy of each refusal that leaving the transaction would solve.
-OR_OUTSIDE = "or run it in `with saferetry.outside_transaction():`"
+# The remedies for refusals that several modules raise. Leaving the transaction would silence each,
+# and a topic's handler may have no other way, so they name its price.
+_IF_OUTSIDE = (
+    "In saferetry.outside_transaction(), it would miss the handler's writes and may run twice"
+)
+USE_COLLECTION_METHODS = f"use the collection's methods. {_IF_OUTSIDE}"
+WRITE_THE_RESULTS = f"write the pipeline's results yourself. {_IF_OUTSIDE}"
 USE_ONE_CLIENT = (
-    f"use the app's own client, {OR_OUTSIDE}. To share one client among layers, requests and "
-    "libraries, see docs/existing-application.md#use-one-client"
+    "use the app's own client, as in saferetry's docs/existing-application.md#use-one-client. "
+    f"{_IF_OUTSIDE}"
 )
 
 current_transaction: ContextVar[AmbientTransaction | None] = ContextVar(

@@ -16,7 +16,6 @@ from saferetry._base.proof import CompoundCall
 from saferetry._base.steps import Steps, current_caller
 from saferetry._driver.backend import backend_of, is_async
 from saferetry._driver.binding import (
-    OR_OUTSIDE,
     InnerTransaction,
     StatementExecutor,
     current_transaction,
@@ -89,10 +88,13 @@ class ExplicitSession:
         if self.in_transaction:
             raise transaction.refuse(
                 "a transaction that was started before the call",
-                f"start it inside the handler, end it before the call, {OR_OUTSIDE}",
+                "start it inside the handler",
             )
         if self.options.snapshot:
-            raise transaction.refuse("a snapshot session", f"read before the handler, {OR_OUTSIDE}")
+            raise transaction.refuse(
+                "a snapshot session",
+                "read before the handler, or in saferetry.outside_transaction()",
+            )
         transaction.joined_sessions.add(cast("AnySession", self))
         return transaction
 

@@ -29,7 +29,7 @@ def refuse_if_mocked(driver_class: type) -> None:
                 f"a test seems to have replaced {module}.{name}, but saferetry.{name} would "
                 "ignore that and connect to the real server. Patch the name that your code calls, "
                 f'such as "your_module.{name}" or "saferetry.{name}". If the replacement is not a '
-                "mock, see docs/testing.md#existing-mocks"
+                "mock, see saferetry's docs/testing.md#existing-mocks"
             )
 
 

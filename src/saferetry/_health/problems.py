@@ -184,14 +184,14 @@ def _offset_problems(topic: TopicReport) -> Iterator[Problem]:
             )
         elif partition.offset > partition.log.stop:
             advice = (
-                "Check that this is the service's cluster. If the log was truncated, the "
-                "consumer's error names the offset to seek to. To skip all that it now holds:"
+                "Check that this is the service's cluster. If the log was truncated, give the "
+                "offset or the time of the first message since then:"
             )
             yield Problem(
                 "log_truncated",
                 f"{name} ends at offset {partition.log.stop}, before the stored offset "
                 f"{partition.offset}.",
-                [Remedy(advice, _seek(topic, partition, "latest"))],
+                [Remedy(advice, _seek(topic, partition, "OFFSET"))],
             )
 
 
@@ -262,7 +262,8 @@ def _letter_problems(topic: TopicReport, report: AppReport) -> Iterator[Problem]
         yield Problem(
             "lost_letters",
             f"{topic.dead_letter_topic} has lost {_count(len(topic.lost_letters), 'dead letter')} "
-            f"of {topic.name}. Those messages have not taken effect.",
+            f"of {topic.name}. Those messages have not taken effect, unless a retry topic has "
+            "processed them.",
             [
                 Remedy("To see their origins:", _letters("list", [topic.name])),
                 Remedy("Once you have made up for these:", _letters("discard", first)),
@@ -383,7 +384,7 @@ def _other_outbox(app: str, outbox: OutboxReport, release: Release) -> Iterator[
     """
     advice = (
         "If that is another service, check its worker. If it is this app's former name, run a "
-        "worker under that name until its outbox is empty."
+        "worker under that name, but without any @app.topic, or it repeats messages."
     )
     if messages := sum(topic.count for topic in outbox.topics if _is_unattended(topic)):
         summary = f"The app {app} has {_count(messages, 'message')} overdue in this database."

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from saferetry._driver.types import AnyClient, Document
 from saferetry._identity.batch_data import digest_of_possible_total
-from saferetry._identity.call import BATCH_FIELD, CallIdentity, message_fields
+from saferetry._identity.call import BATCH_FIELD, NEW_TOPIC_REMEDY, CallIdentity, message_fields
 from saferetry._identity.fingerprint import MESSAGE_FIELD, FingerprintRule, MessageMark
 from saferetry._identity.polled_batch import PolledBatch
 from saferetry._values.serialization import round_trip
@@ -136,10 +136,10 @@ class BatchIdentity(CallIdentity):
             if single.has_same_arguments(record, client):
                 return
         raise KeyReusedError(
-            f"{self.handler}: an earlier release has processed {record['_id']['key']} with another "
-            "message, other arguments or another name for the message's parameter. If the handler "
-            f"took single messages then, give {self.batch.parameter!r} that parameter's name. If "
-            "the topic was recreated, give the handler a new name=..."
+            f"{self.handler}: an earlier release has processed {record['_id']['key']} with "
+            "another message, other arguments or another name for the message's parameter. If the "
+            f"handler took single messages then, give {self.batch.parameter!r} that parameter's "
+            f"name. {NEW_TOPIC_REMEDY}"
         )
 
     def _names_in_single_form(self) -> Iterator[dict[str, str]]:

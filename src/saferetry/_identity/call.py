@@ -24,8 +24,9 @@ _MESSAGE_AFTER_FIELD = "message_after"
 _RESEND_FIELD = "resend"
 DELIVERY_FIELD = "delivery"  # in the `_id` of a record that leaves its key unused
 
-_NEW_TOPIC_REMEDY = (
-    "If the topic was recreated or is on another cluster, give the handler a new name=..."
+NEW_TOPIC_REMEDY = (
+    "If the topic was recreated or is on another cluster, commit all processed offsets, and then "
+    "give the handler a new name=..., which forgets its completed work"
 )
 
 
@@ -159,8 +160,8 @@ class CallIdentity:
             raise KeyReusedError(
                 f"{self.handler}: {other} has completed this idempotency key, and "
                 f"{self.function.text} would get its result. If they are different handlers, give "
-                "each its own name with name=..., or put what distinguishes them into the key. If "
-                f"the handler was only moved, pass name={self.handler!r}"
+                "the newer one another name=..., which forgets its completed work. If the handler "
+                f"was only moved, pass name={self.handler!r}"
             )
 
     def _check_same_message(self, record: Document, mark: MessageMark, client: AnyClient) -> None:
@@ -174,11 +175,11 @@ class CallIdentity:
         )
         if not (has_other_timestamp or has_other_content):
             return
-        remedy = _NEW_TOPIC_REMEDY
+        remedy = NEW_TOPIC_REMEDY
         if TIMESTAMP_FIELD in record and not has_other_timestamp:
-            remedy += (
-                ". Both have the same timestamp, though: if a deserializer adds values of its "
-                "own, such as the time, pass same=()"
+            remedy = (
+                "Both have the same timestamp. If a deserializer adds values of its own, such as "
+                "the time, this message is done: skip it alone, and pass same=() for later ones"
             )
         raise KeyReusedError(
             f"{self.handler}: another message was processed at {record['_id']['key']}. {remedy}"
@@ -188,13 +189,13 @@ class CallIdentity:
         if self.message is not None and record.keys().isdisjoint((MESSAGE_FIELD, TIMESTAMP_FIELD)):
             return (
                 f"an earlier release has processed {self.key} with another message or other "
-                f"arguments, or the function's parameters have changed since. {_NEW_TOPIC_REMEDY}"
+                f"arguments, or the function's parameters have changed since. {NEW_TOPIC_REMEDY}"
             )
         return (
             "this idempotency key was used before with other arguments, or the function's "
-            "parameters, defaults or key have changed since. A key names one piece of work: put "
-            "what distinguishes the calls into it, or list the parameters that must be equal with "
-            f"same=(...){self._generated_fields_hint()}"
+            "parameters, defaults or key have changed since. If this is new work, give it its own "
+            "ID, never a time. If it is a repeat, it is done: for future keys, list every "
+            f"parameter that describes the work in same=(...){self._generated_fields_hint()}"
         )
 
     def _generated_fields_hint(self) -> str:
@@ -212,7 +213,7 @@ class CallIdentity:
         else:
             raise KeyReusedError(
                 f"{self.handler}: an object with another database has used this idempotency key. "
-                "Put the tenant into the key"
+                "Put the tenant into the keys of new work only, or completed work runs again"
             )
 
     def has_same_arguments(self, record: Document, client: AnyClient) -> bool:

@@ -58,9 +58,9 @@ def encode(name: str, value: object, *, normal: bool) -> bytes:
         error_type = ConfigurationError if is_unknown_class(exc) else UnusableValueError
         raise error_type(
             f"the argument {name!r} is a {describe_type(value, exc)}, which cannot be compared "
-            "with that of a repeated call. Pass plain values, dataclasses or Pydantic models, or "
-            "list the parameters that must be equal with same=(...). If it is an upload, a stream "
-            "or an iterator, read it before the call instead: the handler may run again"
+            "with that of a repeated call. Pass its data as plain values, dataclasses or Pydantic "
+            "models. If same=(...) leaves it out, a call that differs only in it is skipped. If "
+            "it is an upload or an iterator, read it before the call"
         ) from None  # the original message contains the value
 
 

@@ -50,8 +50,8 @@ class MessageParameters:
         require(
             any(map(self._may_get_messages, self._parameters.keys() - {"self", "cls"})),
             f"{self._origin} has no idempotency key, and no parameter for a Kafka message or a "
-            "batch of them: use @app.once(key=...), or add such a parameter. With FastStream, "
-            "that is `message: KafkaMessage`",
+            "batch of them. In a consumer, add one (FastStream: `message: KafkaMessage`). "
+            "Elsewhere, set key= to the work's own ID, such as a payment's",
         )
 
     def find_batch(self, arguments: Mapping[str, Any]) -> PolledBatch | None:
@@ -66,7 +66,7 @@ class MessageParameters:
         require(
             len(holders) <= 1,
             f"{self._origin}: {' and '.join(holders)} all hold Kafka messages, so it is unknown "
-            "which identify the work: pass them as one list, or use @app.once(key=...)",
+            "which identify the work: pass them as one list",
         )
         name = holders[0] if holders else self._empty_poll_in(arguments)
         if name is None or message_of(arguments[name]):

@@ -66,7 +66,9 @@ class KafkaConfig:
         group = settings.setdefault("group.id", app)
         if group != app:
             raise ConfigurationError(
-                f"the app's name is its consumer group: omit group.id, or name the app {group!r}"
+                f"the app's name is its consumer group: name the app {group!r} to continue from "
+                "that group's offsets. If the app has run before, follow saferetry's "
+                "docs/recovery.md#rename-an-app"
             )
         reset = str(settings.get("auto.offset.reset", "earliest")).lower()
         if reset not in _OFFSET_RESETS:

@@ -28,9 +28,9 @@ _MAX_WAIT = 10  # retry budgets; two tasks that wait for each other would never 
 _COMMIT_POLL_INTERVAL = 0.001  # seconds
 
 HANDLER_HAS_ENDED = (
-    "the handler that this operation belongs to has ended or failed: let it wait for its tasks. "
-    "Start a task that must outlive it before the call, or in "
-    "`with saferetry.outside_transaction():`"
+    "the handler that this operation belongs to has ended or failed: let it wait for its tasks. A "
+    "task started in saferetry.outside_transaction() can outlive it, but each attempt starts "
+    "another"
 )
 
 

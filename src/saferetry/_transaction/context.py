@@ -127,9 +127,9 @@ class StrayTasks:
             _reported.add(key)
             _log.warning(
                 "%s was started in the handler %s and has outlived its rollback: what it wrote in "
-                "that transaction is undone, and its further writes are refused. If it is a shared "
-                "worker, start it in `with saferetry.outside_transaction():`. Otherwise let the "
-                "handler wait for it",
+                "that transaction is undone, and its further writes are refused. Let the handler "
+                "wait for it. Start only a worker that all calls share in "
+                "`with saferetry.outside_transaction():`",
                 who,
                 label.handler,
             )

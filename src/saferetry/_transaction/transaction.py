@@ -24,8 +24,9 @@ from saferetry._base.steps import Sleep, Steps, run, run_shielded
 from saferetry._driver.admin import admin_command
 from saferetry._driver.backend import event_loop_of, is_async
 from saferetry._driver.binding import (
-    OR_OUTSIDE,
+    USE_COLLECTION_METHODS,
     USE_ONE_CLIENT,
+    WRITE_THE_RESULTS,
     AmbientTransaction,
     StatementExecutor,
     current_transaction,
@@ -193,15 +194,13 @@ class ServerTransaction(Transaction, StatementExecutor):
         client = self._client
         clients_w = client.write_concern.document.get("w")
         if write_concern.document.get("w", 1) not in (1, "majority", clients_w):
-            raise self.refuse(
-                "a transaction with its own `w`", f"set that `w` on the client, {OR_OUTSIDE}"
-            )
+            raise self.refuse("a transaction with its own `w`", "set that `w` on the client")
         # On a replica set, every transaction reads from one snapshot.
         lacks_snapshot = client.read_concern.level != "snapshot" and may_be_sharded(client)
         if read_concern.level == "snapshot" and lacks_snapshot:
             raise self.refuse(
                 "a snapshot across shards",
-                f"set readConcernLevel=snapshot on the client, {OR_OUTSIDE}",
+                "set readConcernLevel=snapshot on the client",
             )
         return (yield from super().begin_inner(read_concern, write_concern))
 
@@ -468,9 +467,9 @@ class ServerTransaction(Transaction, StatementExecutor):
     def _refuse_if_unsupported(self, operation: Operation) -> None:
         """Refuse an operation that a transaction cannot roll back."""
         if operation.is_run_command and operation.name not in _BUILD_INFO:
-            raise self.refuse("db.command", f"use the collection's methods, {OR_OUTSIDE}")
+            raise self.refuse("db.command", USE_COLLECTION_METHODS)
         if operation.is_aggregate_write:
-            raise self.refuse("$out and $merge", f"aggregate after the handler, {OR_OUTSIDE}")
+            raise self.refuse("$out and $merge", WRITE_THE_RESULTS)
 
     def _undo_if_rolled_back(self) -> None:
         """Refuse and undo the operation of a task that has outlived a failed nested call."""

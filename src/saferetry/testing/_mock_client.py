@@ -27,7 +27,8 @@ from saferetry._base.error_codes import Code
 from saferetry._driver.arguments import documents_in
 from saferetry._driver.backend import is_async
 from saferetry._driver.binding import (
-    OR_OUTSIDE,
+    USE_COLLECTION_METHODS,
+    WRITE_THE_RESULTS,
     AmbientTransaction,
     ambient_session,
     transaction_of,
@@ -293,9 +294,9 @@ def _refuse_if_unsupported(
         if writes_output or method.startswith(_CHANGES_DATA):
             transaction.refuse_if_rolled_back()
     elif method == "command":
-        raise transaction.refuse("db.command", f"use the collection's methods, {OR_OUTSIDE}")
+        raise transaction.refuse("db.command", USE_COLLECTION_METHODS)
     elif writes_output:
-        raise transaction.refuse("$out and $merge", f"aggregate after the handler, {OR_OUTSIDE}")
+        raise transaction.refuse("$out and $merge", WRITE_THE_RESULTS)
     elif method.startswith(_NOT_IN_TRANSACTIONS):
         error = OperationFailure(
             f"Cannot run {method!r} in a multi-document transaction",

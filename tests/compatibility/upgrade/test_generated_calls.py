@@ -15,11 +15,29 @@ pytestmark = [pytest.mark.history, pytest.mark.timeout(3600)]
 
 SEEDS = os.environ.get("GENERATED_SEEDS", "0 150").split()
 RELEASES = list(releases.COMMITS)[list(releases.COMMITS).index("0.8") :]
-# Advice that an error has gained since release 0.8.
+# Advice that an error gained after release 0.8.
 NEW_ADVICE = (
     ". If it is an upload, a stream or an iterator, read it before the call instead: the handler "
     "may run again"
 )
+# Advice of the releases up to 0.11, and what has replaced it.
+REWORDED_ADVICE = {
+    (
+        "Pass plain values, dataclasses or Pydantic models, or list the parameters that must be "
+        "equal with same=(...)"
+    ): (
+        "Pass its data as plain values, dataclasses or Pydantic models. If same=(...) leaves it "
+        "out, a call that differs only in it is skipped. If it is an upload or an iterator, read "
+        "it before the call"
+    ),
+    (
+        "A key names one piece of work: put what distinguishes the calls into it, or list the "
+        "parameters that must be equal with same=(...)"
+    ): (
+        "If this is new work, give it its own ID, never a time. If it is a repeat, it is done: for "
+        "future keys, list every parameter that describes the work in same=(...)"
+    ),
+}
 
 
 def observe(source, uri):
@@ -32,7 +50,10 @@ def observe(source, uri):
         cwd=releases.HERE.parents[2],
         PYTHONHASHSEED="0",
     )
-    return [json.loads(line) for line in output.replace(NEW_ADVICE, "").splitlines()]
+    output = output.replace(NEW_ADVICE, "")
+    for former, present in REWORDED_ADVICE.items():
+        output = output.replace(former, present)
+    return [json.loads(line) for line in output.splitlines()]
 
 
 @pytest.mark.parametrize("release", RELEASES)

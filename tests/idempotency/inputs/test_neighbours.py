@@ -485,7 +485,7 @@ def test_the_error_that_advises_same_warns_of_input(app):
 
 
 def test_the_refusal_says_where_to_keep_what_is_no_input(run_twice):
-    with pytest.raises(TransactionUsageError, match="keep it in an ordinary object or a global"):
+    with pytest.raises(TransactionUsageError, match="create it inside the handler"):
         run_twice(Record(looping([1, 2])), lambda job: next(job.content))
 
 

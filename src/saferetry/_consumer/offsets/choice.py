@@ -43,8 +43,9 @@ def choose_offset(
     if len(candidates) > 1:
         names = by_id[min(candidates)]["_id"]
         raise AmbiguousOffsetError(
-            f"the broker reports no ID for {names['topic']!r}, and {names['app']} has offsets "
-            "for several topics of that name: delete the old ones from saferetry_progress"
+            f"the broker reports no ID for {names['topic']!r}, and {names['app']} has offsets for "
+            "several topics of that name: delete the old ones from saferetry_progress. Keeping "
+            "the wrong one skips or repeats messages"
         )
     return by_id[candidates.pop()] if candidates else by_id.get(topic_id)
 

@@ -42,8 +42,8 @@ _CAUSES = {
         "an ODM"
     ),
     RoundTrip.KIND: (
-        "Each change between insert, update and delete in one collection starts a new command: "
-        "use one kind of write for each collection, such as an upsert in place of the insert"
+        "Each change between insert, update and delete in one collection starts a new command. An "
+        "upsert can replace an insert whose duplicate key error you do not need"
     ),
     RoundTrip.BULK: "Its transactions hold few writes for each collection",
 }
@@ -135,8 +135,8 @@ class BufferedAttempts:
             _warn_of_little_gain(
                 batch.identity,
                 "its batches keep running again without buffering, last after "
-                f"{error_name(outcome.error)}. Use an upsert instead of catching a duplicate key, "
-                "and in an async handler do not read the results of updates and deletes",
+                f"{error_name(outcome.error)}. Remove buffer_writes if the handler catches "
+                "duplicate keys, or is async and reads the results of updates or deletes",
             )
         batch.attempts -= 1  # `on_failure` may store the number
         return Unbuffer(outcome.error)

@@ -212,11 +212,11 @@ class FailurePolicy:
             option = "max_consecutive_failures"  # programs match this error by the former name
             raise SafeRetryError(
                 f"{failures} messages of {self._topic.name!r} have failed in a row, the last at "
-                f"{self._store} offset {offset}. The consumer has stopped, because an outage or a "
-                "bad deployment would fail every message, and will retry this one at the next "
-                "start. If the message is really invalid, send it to the dead letters with "
-                f"{skip_command(self._topic.name, self._store.partition, offset)}, or pass "
-                f"{option}=None (formerly {_aliases.FORMER_NAMES[option]})"
+                f"{self._store} offset {offset}. The consumer has stopped, and will retry this "
+                "one at the next start. Fix the cause, or send an invalid message to the dead "
+                f"letters with {skip_command(self._topic.name, self._store.partition, offset)}. "
+                f"With {option}=None (formerly {_aliases.FORMER_NAMES[option]}), an outage or a "
+                "bad deployment would fail every message"
             ) from exc
 
 

@@ -213,7 +213,7 @@ class Inputs:
             f"{self._origin} must run again, but an earlier attempt may have read from its "
             f"{type(source).__name__}, which cannot be rewound. Nothing was committed. Read that "
             "input before the call, and pass bytes or a list. If it is not the handler's input, "
-            "keep it in an ordinary object or a global, not in a container, dataclass or model"
+            "create it inside the handler"
         )
         transaction = self._attempts_transaction or current_transaction.get()
         if isinstance(transaction, Transaction):

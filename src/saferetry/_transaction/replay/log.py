@@ -220,8 +220,8 @@ class StatementLog:
         if len(self._rejected_scopes) == _WARN_AT_REJECTIONS:
             _log.warning(
                 "the server has rejected %d writes of one call, and each rejection replays the "
-                "call's transaction. Instead of catching duplicate keys, use an upsert: "
-                'update_one(filter, {"$setOnInsert": document}, upsert=True)',
+                "call's transaction. Instead of catching duplicate keys, test whether upserted_id "
+                'is None after update_one(filter, {"$setOnInsert": document}, upsert=True)',
                 _WARN_AT_REJECTIONS,
             )
 
