@@ -24,7 +24,7 @@
 #     make compare       ordinary programs on the last release and on this tree: RELEASE=0.5 SECTIONS=calls
 #     make matrix        the tests, with all twins and slices, on MongoDB 6.0, 7.0, 8.0 and 8.3: VERSIONS="7.0 8.3" WITHOUT=slice
 #     make release-check all that a release must pass besides .ci/run, in timed steps: STEPS=--list, STEPS="installers chaos"
-#     make long-suites   the other long suites, which run once a week, in the same form: STEPS="slices tables"
+#     make long-suites   the other long suites, in the same form: STEPS="slices tables"
 #
 #   Random faults and long runs:
 #     make test-slices   short runs of the campaigns, the chaos runs and the driver's suite; needs Java 17 and Maven
@@ -158,7 +158,6 @@ mongod: $(VENV)/.dev
 check: mongod
 	$(MAKE) --no-print-directory $(SIDE_BY_SIDE) check-tests lint
 
-# docs/contributing/how-it-is-tested.md says how the list was chosen.
 # A test that hangs is interrupted. If that does not end it, the second timeout ends the run.
 check-tests: $(VENV)/.dev
 	@mkdir -p .out && grep '^tests/' tests/check.txt > .out/check.txt
