@@ -316,7 +316,7 @@ TRANSACTION_LIMITS: Mapping[int | None, str] = {
     Code.OPERATION_NOT_SUPPORTED_IN_TRANSACTION: (
         "a transaction does not support this operation: write only to ordinary collections, or "
         "run it before or after the handler. There, or in saferetry.outside_transaction(), it may "
-        "run twice."
+        "be repeated."
     ),
     Code.TRANSACTION_TOO_LARGE: _TOO_LARGE,
     Code.TRANSACTION_TOO_LARGE_FOR_CACHE: _TOO_LARGE,

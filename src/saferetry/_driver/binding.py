@@ -87,7 +87,7 @@ class InnerTransaction(Protocol):
 # The remedies for refusals that several modules raise. Leaving the transaction would silence each,
 # and a topic's handler may have no other way, so they name its price.
 _IF_OUTSIDE = (
-    "In saferetry.outside_transaction(), it would miss the handler's writes and may run twice"
+    "In saferetry.outside_transaction(), it would miss the handler's writes and may be repeated"
 )
 USE_COLLECTION_METHODS = f"use the collection's methods. {_IF_OUTSIDE}"
 WRITE_THE_RESULTS = f"write the pipeline's results yourself. {_IF_OUTSIDE}"

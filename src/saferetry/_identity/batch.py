@@ -83,7 +83,7 @@ class BatchIdentity(CallIdentity):
                 f"{self.handler}: one of these messages was processed with other arguments. If an "
                 "argument is computed from the messages, as a total is, do that inside the "
                 "function. Only one that says nothing about the work, such as a request's ID, may "
-                f"be left out with same=({self.batch.parameter!r},)"
+                f"be left out for new messages with same=({self.batch.parameter!r},)"
             )
         for position, record in records.items():
             is_older = record.keys().isdisjoint((BATCH_FIELD, MESSAGE_FIELD))

@@ -90,6 +90,29 @@ async def test_two_lists_of_messages_are_passed_as_one(service):
     assert service.stored("offset") == [0, 1, 2]
 
 
+async def test_a_total_is_computed_inside_the_handler(service):
+    async def give_up(failure):
+        await done(service.db.failures.insert_one({}))
+
+    async def add(messages, total=None):
+        if any(each.value() == b"invalid" for each in messages):
+            raise HandlerError
+        update = {"$inc": {"count": total or len(messages)}}
+        await done(service.db.c.update_one({"_id": 1}, update, upsert=True))
+
+    on_failure = service.api.function(give_up)
+    handler = service.once(None, same=("messages",), on_failure=on_failure)(add)
+    messages = [make_message(value) for value in ("a", "b", "c", "invalid")]
+    with pytest.raises(HandlerError, match="obtain it inside the function") as caught:
+        await done(handler(messages, total=4))
+    assert "same=" not in str(caught.value.__notes__)
+
+    for _ in range(2):
+        await done(handler(messages))
+    assert service.stored("count") == [3]
+    assert len(service.stored(collection="failures")) == 1
+
+
 async def test_a_generator_is_read_before_the_call(service):
     failures = []
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from saferetry.errors import KeyReusedError
-from saferetry.testing import make_message
+from saferetry.errors import ConfigurationError, KeyReusedError
+from saferetry.testing import drain, make_message
 from tests.support.driving import done
 from tests.support.service import sync_only
 
@@ -43,3 +43,47 @@ async def test_the_tenant_goes_into_the_keys_of_new_work_only(service):
         north.book("order-7")
         south.book(("south", "order-7"))
     assert service.stored("tenant") == ["north", "south"]
+
+
+@sync_only
+async def test_the_newer_of_two_handlers_is_renamed(service):
+    def book(key):
+        service.db.c.insert_one({"by": "older"})
+
+    def audit(key):
+        service.db.c.insert_one({"by": "newer"})
+
+    older = service.app.once(key="key")(book)
+    older("order-7")
+    with pytest.raises(ConfigurationError, match="Rename the newer one"):
+        service.app.once(key="key", name="book")(audit)
+
+    newer = service.app.once(key="key", name="audit")(audit)
+    for handler in (older, newer, older, newer):
+        handler("order-7")
+    assert service.stored("by") == ["newer", "older"]
+
+
+@sync_only
+async def test_a_waiting_call_stays_with_the_older_after_commit_function(service):
+    mails = []
+
+    @service.app.after_commit(name="mail")
+    def confirm():
+        mails.append("confirmation")
+
+    def cancel():
+        mails.append("cancellation")
+
+    @service.app.once(key="key")
+    def order(key):
+        confirm()
+
+    order("order-7")
+    with pytest.raises(ConfigurationError, match="give the newer one another name="):
+        service.app.after_commit(name="mail")(cancel)
+
+    service.app.after_commit(name="cancel")(cancel)
+    order("order-7")
+    drain(service.app)
+    assert mails == ["confirmation"]
