@@ -297,3 +297,18 @@ def test_function_that_autoreload_has_given_new_code_runs():
     imported.__code__ = module["price"].__code__  # as IPython does
 
     assert [imported(1), imported(2)] == [30, 40]
+
+
+def test_closures_that_share_a_loops_variable_are_still_two():
+    app = App("loop", MockClient())
+    handlers = []
+    for name in ("rows", "audit"):
+
+        @app.once(key="order")
+        def store(order):
+            return name  # noqa: B023 - the case in point
+
+        handlers.append(store)
+
+    with pytest.raises(ConfigurationError, match="two functions are called"):
+        handlers[0](7)

@@ -49,7 +49,8 @@ def warn_of_upper_decorator(topic: Topic) -> None:
         _warned.add(bare)
         _log.warning(
             "%s has a decorator above @app.topic(%r), which the consumer does not call. If it is "
-            "meant for the messages, move it below; replace a retry decorator with retry_on=(...)",
+            "meant for the messages, move it below, where it must use functools.wraps. Replace a "
+            "retry decorator with retry_on=(...) instead",
             topic.handler.origin,
             topic.name,
         )

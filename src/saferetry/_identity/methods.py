@@ -52,7 +52,8 @@ class SelfRule:
             _log.warning(
                 "%s has a decorator above @app.once, so all subclasses share its keys, and one's "
                 "call counts as a repeat of another's. If their work differs, put @app.once first, "
-                "at a time when no repeats are due: the subclasses then forget completed work",
+                "and replace any retry decorator with retry_on=(...). Do so when no repeats are "
+                "due, because the subclasses then forget completed work",
                 self._naming.origin,
             )
 

@@ -147,22 +147,32 @@ class RequestTests(SimpleTestCase):
         reply(Post.objects.get())
         assert Topic.objects.get().replies == 2
 
-    def test_a_form_for_the_user_is_validated_again(self):
+    def check_form_renames_the_user(self, *, holds_request):
         @self.handler
         def rename(request, form):
             assert form.is_valid()
             form.save()
+            request.user.balance -= 30
+            request.user.save()
             self.meet_one_conflict()
 
         def view(request):
             form_class = modelform_factory(Customer, fields=["name"])
             form = form_class({"name": "alicia"}, instance=request.user)
-            form.request = request
+            form.request = request if holds_request else None
             rename(request, form)
+            assert form.cleaned_data == {"name": "alicia"}
 
         self.client.force_login(self.customer)
         self.post(view)
         assert (self.runs, Customer.objects.get().name) == (2, "alicia")
+        assert Customer.objects.get().balance == 70
+
+    def test_a_form_for_the_user_is_validated_again(self):
+        self.check_form_renames_the_user(holds_request=True)
+
+    def test_so_is_a_form_that_could_be_copied(self):
+        self.check_form_renames_the_user(holds_request=False)
 
     def check_lazy_cart_is_emptied(self, load_cart):
         @self.handler

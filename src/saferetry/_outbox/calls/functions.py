@@ -67,9 +67,10 @@ class AfterCommitFunction:
             is_async(client) or not self.is_async,
             f"{self.name} is a coroutine function: its app needs an AsyncMongoClient",
         )
-        # Not an error, because the wrapper may run the coroutine itself.
         if self._pending_warning and is_async(client):
-            _log.warning("%s %s", self.name, self._pending_warning)
+            _log.warning(
+                "%s %s, unless it runs the coroutine itself", self.name, self._pending_warning
+            )
             self._pending_warning = None
 
     def would_block_loop(self, client: AnyClient) -> bool:
