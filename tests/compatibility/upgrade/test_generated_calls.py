@@ -22,6 +22,7 @@ NEW_ADVICE = (
 )
 # Advice of the releases up to 0.11, and what has replaced it.
 REWORDED_ADVICE = {
+    "may be left out with same=": "may be left out for new messages with same=",
     (
         "Pass plain values, dataclasses or Pydantic models, or list the parameters that must be "
         "equal with same=(...)"
@@ -36,6 +37,14 @@ REWORDED_ADVICE = {
     ): (
         "If this is new work, give it its own ID, never a time. If it is a repeat, it is done: for "
         "future keys, list every parameter that describes the work in same=(...)"
+    ),
+    (
+        "If the topic was recreated or is on another cluster, give the handler a new name=.... "
+        "Both have the same timestamp, though: if a deserializer adds values of its own, such as "
+        "the time, pass same=()"
+    ): (
+        "Both have the same timestamp. If a deserializer adds values of its own, such as the time, "
+        "this message is done: skip it alone, and pass same=() for later ones"
     ),
 }
 
