@@ -382,3 +382,16 @@ async def test_each_part_of_a_polled_batch_runs_twice(shop, found):
     await done(on_poll([make_message(value) for value in (b"1", b"2", b"3", b"many")]))
     assert await done(shop.db.orders.count_documents({})) == 3
     assert_only_reruns(found(), 2)
+
+
+async def test_a_nested_handler_that_only_reads_is_not_checked(shop, found):
+    @shop.once()
+    async def reward(key):
+        return await done(shop.db.members.count_documents({}))
+
+    @shop.once()
+    async def place(key):
+        await done(shop.db.orders.insert_one({"points": await done(reward(key))}))
+
+    await done(place("k"))
+    assert {name for _, name in found().covered} == {"place"}

@@ -166,9 +166,9 @@ class Rerunner(CallObserver):
         self._findings.rollbacks += [(cause, str(write)) for write in writes]
 
     def before_save(self, identity: CallIdentity, session: AnySession) -> None:  # noqa: ARG002
-        """Note a nested handler that has done its work in a second attempt."""
+        """Note a nested handler that has written in a second attempt."""
         attempt = self._current()
-        if attempt is not None and attempt.call.first is not None:
+        if attempt and attempt.call.first is not None and attempt.trace.writes(identity.digest):
             self._note_covered(identity)
 
     def _note_covered(self, identity: CallIdentity) -> None:
