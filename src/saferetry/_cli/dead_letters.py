@@ -58,9 +58,8 @@ _REMARKS = {
         "Select those that you know have not, and redrive them with --include-unverified."
     ),
     "lost": (
-        "Lost messages have not taken effect, unless a retry topic has processed them, and their "
-        "letters are gone. Recover the unprocessed ones from their origins or their producer, and "
-        "then discard them."
+        "Lost messages have not taken effect, unless a retry topic has processed them. Recover "
+        "the unprocessed ones from their origins or their producer. Then discard them."
     ),
 }
 _WITHOUT_TEXT = ("SkippedError", "unknown")

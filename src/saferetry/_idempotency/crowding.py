@@ -25,8 +25,8 @@ _CROWDED_SHARE = 0.5
 _WARNING = (
     "%s: %s has spent %.0f%% of its time waiting for documents in %s that others write too. "
     "Batches that share a document can only take turns, so more consumers or workers do not help. "
-    "Key the topic by the document that it changes, or keep a sum in one document for each "
-    "partition. See saferetry's docs/transactions.md#consumers-that-share-documents"
+    "Key the topic by the document that it changes, or see saferetry's "
+    "docs/transactions.md#consumers-that-share-documents"
 )
 
 _log = logging.getLogger("saferetry")

@@ -25,8 +25,8 @@ _RESEND_FIELD = "resend"
 DELIVERY_FIELD = "delivery"  # in the `_id` of a record that leaves its key unused
 
 NEW_TOPIC_REMEDY = (
-    "If the topic was recreated or is on another cluster, commit all processed offsets, and then "
-    "give the handler a new name=..., which forgets its completed work"
+    "If the topic was recreated or has moved, commit all processed offsets and then set a new "
+    "name=..., which forgets completed work"
 )
 
 

@@ -15,7 +15,7 @@ async def test_a_handler_gets_a_new_name_after_its_offsets_are_committed(service
     handler = service.once(None)(store)
     await done(handler(make_message("old", offset=0, timestamp=1)))
     recreated = make_message("new", offset=0, timestamp=2)
-    with pytest.raises(KeyReusedError, match="commit all processed offsets, and then give"):
+    with pytest.raises(KeyReusedError, match="commit all processed offsets and then set"):
         await done(handler(recreated))
 
     handler = service.once(None, name="store-2")(store)
