@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
+from functools import lru_cache
+from itertools import compress
 from typing import Any
 
 from bson import ObjectId
@@ -85,14 +87,15 @@ def set_up_mistake(client: AnyClient) -> str | None:
     return None
 
 
-def namespaces_among(values: Iterable[object]) -> set[str]:
+def namespaces_among(values: Sequence[object]) -> set[str]:
     """Return the names of the databases and collections, without evaluating any lazy proxy."""
-    return {
-        namespace
-        for value in values
-        if str(type(value).__module__).startswith(_DATABASE_PACKAGES)
-        if (namespace := namespace_of(value))
-    }
+    candidates = compress(values, map(_is_of_database_package, map(type, values)))
+    return set(filter(None, map(namespace_of, candidates)))
+
+
+@lru_cache(maxsize=1024)
+def _is_of_database_package(kind: type) -> bool:
+    return str(kind.__module__).startswith(_DATABASE_PACKAGES)
 
 
 def namespace_of(value: Any) -> str | None:

@@ -197,3 +197,17 @@ class RequestTests(SimpleTestCase):
         self.check_lazy_cart_is_emptied(
             lambda request: vars(request).setdefault("_cached_cart", request.session["cart"])
         )
+
+    def test_a_lazy_attribute_without_session_data_is_loaded_once(self):
+        @self.handler
+        def check_out(request):
+            Order.objects.create(items=[*request.session["cart"], *request.gifts])
+            self.meet_one_conflict()
+
+        def view(request):
+            stream = iter(["card"])
+            request.gifts = SimpleLazyObject(lambda: list(stream))
+            check_out(request)
+
+        self.post(view)
+        assert (self.runs, Order.objects.get().items) == (2, ["book", "pen", "card"])
