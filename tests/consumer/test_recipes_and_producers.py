@@ -186,6 +186,14 @@ def with_on_failure(program):
     return replaced(program, {"app = App(": f"{function}app = App("})
 
 
+def test_on_failure_takes_the_loop_over_single_messages_past_a_refused_write(billing):
+    billing.produce(payment("ann", "not a number"), payment("bob", 2))
+    with billing.running(with_on_failure(PROGRAMS[SINGLE])):
+        billing.catch_up()
+    assert billing.balances() == {"bob": 2}
+    assert billing.database.failures.count_documents({}) == 1
+
+
 @pytest.mark.parametrize("title", LOOPS_OVER_POLLS)
 def test_a_loop_over_polls_stops_at_invalid_messages_until_it_has_on_failure(billing, title):
     billing.produce(*INVALID, payment("ann", 1), headers=BINARY_HEADERS)
