@@ -5,6 +5,7 @@ GENERATED_SEEDS  Another range of seeds, such as "1000 5000".
 
 import json
 import os
+import re
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -65,6 +66,17 @@ def observe(source, uri):
     return [json.loads(line) for line in output.splitlines()]
 
 
+def without_identities_of_decoded_models(case):
+    """Up to 0.11, a rerun got copies of FastStream's changed models. Their content must be equal.
+
+    A result that shares such a model can still differ, as with seed 1539: in those releases, it
+    keeps the changes of a failed attempt.
+    """
+    if case["shape"] != "faststream" or len(case["attempts"]) < 2:
+        return case
+    return json.loads(re.sub(r"(#\d+) \((\d+|new)\)", r"\1", json.dumps(case)))
+
+
 @pytest.mark.parametrize("release", RELEASES)
 def test_generated_calls_behave_as_in_the_release(release, admin, uri, database_name, tmp_path):
     sources = (releases.extract(release, tmp_path), releases.CURRENT)
@@ -75,6 +87,9 @@ def test_generated_calls_behave_as_in_the_release(release, admin, uri, database_
         released, current = pool.map(observe, sources, uris)
     admin.drop_database(other_database)
 
+    if release in ("0.8", "0.9", "0.10", "0.11"):
+        released = list(map(without_identities_of_decoded_models, released))
+        current = list(map(without_identities_of_decoded_models, current))
     for expected, observed in zip(released, current, strict=True):
         assert observed == expected, f"seed {expected['seed']}"
     # Otherwise a mistake in the generator could make both sides fail alike.
