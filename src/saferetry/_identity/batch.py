@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from saferetry._driver.types import AnyClient, Document
 from saferetry._identity.batch_data import digest_of_possible_total
-from saferetry._identity.call import BATCH_FIELD, NEW_TOPIC_REMEDY, CallIdentity, message_fields
+from saferetry._identity.call import BATCH_FIELD, CallIdentity, message_fields
 from saferetry._identity.fingerprint import MESSAGE_FIELD, FingerprintRule, MessageMark
 from saferetry._identity.polled_batch import PolledBatch
 from saferetry._values.serialization import round_trip
@@ -139,7 +139,7 @@ class BatchIdentity(CallIdentity):
             f"{self.handler}: an earlier release has processed {record['_id']['key']} with "
             "another message, other arguments or another name for the message's parameter. If the "
             f"handler took single messages then, give {self.batch.parameter!r} that parameter's "
-            f"name. {NEW_TOPIC_REMEDY}"
+            "name"
         )
 
     def _names_in_single_form(self) -> Iterator[dict[str, str]]:

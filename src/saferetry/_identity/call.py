@@ -24,7 +24,7 @@ _MESSAGE_AFTER_FIELD = "message_after"
 _RESEND_FIELD = "resend"
 DELIVERY_FIELD = "delivery"  # in the `_id` of a record that leaves its key unused
 
-NEW_TOPIC_REMEDY = (
+_NEW_TOPIC_REMEDY = (
     "If the topic was recreated or has moved, commit all processed offsets and then set a new "
     "name=..., which forgets completed work"
 )
@@ -175,7 +175,7 @@ class CallIdentity:
         )
         if not (has_other_timestamp or has_other_content):
             return
-        remedy = NEW_TOPIC_REMEDY
+        remedy = _NEW_TOPIC_REMEDY
         if TIMESTAMP_FIELD in record and not has_other_timestamp:
             remedy = (
                 "Both have the same timestamp. If a deserializer adds values of its own, such as "
@@ -189,7 +189,7 @@ class CallIdentity:
         if self.message is not None and record.keys().isdisjoint((MESSAGE_FIELD, TIMESTAMP_FIELD)):
             return (
                 f"an earlier release has processed {self.key} with another message or other "
-                f"arguments, or the function's parameters have changed since. {NEW_TOPIC_REMEDY}"
+                f"arguments, or the function's parameters have changed since. {_NEW_TOPIC_REMEDY}"
             )
         return (
             "this idempotency key was used before with other arguments, or the function's "
