@@ -69,11 +69,13 @@ def observe(source, uri):
 def without_identities_of_decoded_models(case):
     """Up to 0.11, a rerun got copies of FastStream's changed models. Their content must be equal.
 
-    A result that shares such a model can still differ, as with seed 1539: in those releases, it
-    keeps the changes of a failed attempt.
+    A result counts only as present or absent, because it may share such a model, which in those
+    releases keeps the changes of a failed attempt. An error is compared whole.
     """
     if case["shape"] != "faststream" or len(case["attempts"]) < 2:
         return case
+    outcomes = [each if isinstance(each, dict) else each[0] for each in case["outcomes"]]
+    case = {**case, "outcomes": outcomes}
     return json.loads(re.sub(r"(#\d+) \((\d+|new)\)", r"\1", json.dumps(case)))
 
 
