@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
 from itertools import compress
+from operator import attrgetter, methodcaller
 from typing import Any
 
 from bson import ObjectId
@@ -89,13 +89,10 @@ def set_up_mistake(client: AnyClient) -> str | None:
 
 def namespaces_among(values: Sequence[object]) -> set[str]:
     """Return the names of the databases and collections, without evaluating any lazy proxy."""
-    candidates = compress(values, map(_is_of_database_package, map(type, values)))
+    # Built-in iterators, because this can run for all attributes of a method's object in each call.
+    modules = map(str, map(attrgetter("__module__"), map(type, values)))
+    candidates = compress(values, map(methodcaller("startswith", _DATABASE_PACKAGES), modules))
     return set(filter(None, map(namespace_of, candidates)))
-
-
-@lru_cache(maxsize=1024)
-def _is_of_database_package(kind: type) -> bool:
-    return str(kind.__module__).startswith(_DATABASE_PACKAGES)
 
 
 def namespace_of(value: Any) -> str | None:

@@ -181,6 +181,7 @@ class RequestTests(SimpleTestCase):
             self.meet_one_conflict()
 
         def view(request):
+            request._cart = None
             request.cart = SimpleLazyObject(lambda: load_cart(request))
             check_out(request)
             request.cart.clear()
@@ -197,6 +198,13 @@ class RequestTests(SimpleTestCase):
         self.check_lazy_cart_is_emptied(
             lambda request: vars(request).setdefault("_cached_cart", request.session["cart"])
         )
+
+    def test_so_does_one_whose_cache_begins_as_none(self):
+        def load_cart(request):
+            request._cart = request._cart or request.session["cart"]
+            return request._cart
+
+        self.check_lazy_cart_is_emptied(load_cart)
 
     def test_a_lazy_attribute_without_session_data_is_loaded_once(self):
         @self.handler
