@@ -83,7 +83,14 @@ _LOOKUP_BEFORE_EACH_REPEAT = Intended(
     ".* / (.* many.*|pipeline .*) / two lost replies",
     becomes("commands", 6),
 )
-_SINCE_0_11 = []
+_SINCE_0_11 = [
+    Intended(
+        "A rerun could repeat a change to a model in FastStream's batch",
+        "calls",
+        f"FastStream poll / async / service with a lock in a model / {_DISTURBED} modifier",
+        as_undisturbed,
+    ),
+]
 _SINCE_0_10 = [*_SINCE_0_11]
 _SINCE_0_9 = [*_SINCE_0_10]
 _SINCE_0_8 = [*_SINCE_0_9]
@@ -180,5 +187,13 @@ INTENDED = {
     "0.8": _SINCE_0_8,
     "0.9": _SINCE_0_9,
     "0.10": _SINCE_0_10,
-    "0.11": _SINCE_0_11,
+    "0.11": [
+        *_SINCE_0_11,
+        Intended(
+            "Release 0.11 could lose changes to a Django form",
+            "programs",
+            "form_beside_a_request",
+            becomes("prints", ["new {'name': 'new'}"]),
+        ),
+    ],
 }
