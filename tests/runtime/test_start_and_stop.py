@@ -232,3 +232,24 @@ def test_a_process_that_a_handler_has_forked_can_be_terminated():
 
     with stop_on_signals(lambda: None), ThreadPoolExecutor(1) as worker:
         assert worker.submit(fork_and_terminate).result() == (-signal.SIGTERM, set())
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.parametrize("depth", [1, 2], ids=["app.run", "command line"])
+def test_a_forked_process_starts_with_the_original_signal_handlers(depth):
+    """A handler written in Python could not end a child that is busy in an extension module."""
+
+    def handlers():
+        return signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)
+
+    def check_handlers():
+        assert handlers() == originals
+
+    originals = handlers()
+    child = multiprocessing.get_context("fork").Process(target=check_handlers, daemon=True)
+    with ExitStack() as stack:
+        for _ in range(depth):
+            stack.enter_context(stop_on_signals(lambda: None))
+        child.start()
+        child.join(PATIENCE)
+    assert child.exitcode == 0
