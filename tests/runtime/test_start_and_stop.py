@@ -25,6 +25,10 @@ NOT_WRITABLE_PRIMARY = 10107
 NEVER = 3_600  # a timeout in seconds that no test reaches
 
 
+def signal_handlers():
+    return signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)
+
+
 @pytest.fixture
 def offline_app():
     """An app with an after-commit function, whose client has not connected."""
@@ -42,7 +46,7 @@ async def until(condition):
 
 
 async def test_cancelling_serve_is_a_graceful_stop(service, shop):
-    handlers = signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)
+    handlers = signal_handlers()
     loops = []
 
     async def handle(message):
@@ -55,7 +59,7 @@ async def test_cancelling_serve_is_a_graceful_stop(service, shop):
     kafka = consumer_settings(shop.kafka, {})
     task = asyncio.create_task(service.app.serve(kafka, shutdown_timeout=NEVER))
     await until(lambda: loops)
-    assert (signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)) == handlers
+    assert signal_handlers() == handlers
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
@@ -239,13 +243,10 @@ def test_a_process_that_a_handler_has_forked_can_be_terminated():
 def test_a_forked_process_starts_with_the_original_signal_handlers(depth):
     """A handler written in Python could not end a child that is busy in an extension module."""
 
-    def handlers():
-        return signal.getsignal(signal.SIGTERM), signal.getsignal(signal.SIGINT)
-
     def check_handlers():
-        assert handlers() == originals
+        assert signal_handlers() == originals
 
-    originals = handlers()
+    originals = signal_handlers()
     child = multiprocessing.get_context("fork").Process(target=check_handlers, daemon=True)
     with ExitStack() as stack:
         for _ in range(depth):
