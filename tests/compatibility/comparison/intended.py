@@ -83,7 +83,9 @@ _LOOKUP_BEFORE_EACH_REPEAT = Intended(
     ".* / (.* many.*|pipeline .*) / two lost replies",
     becomes("commands", 6),
 )
+_SINCE_0_12 = []
 _SINCE_0_11 = [
+    *_SINCE_0_12,
     Intended(
         "A rerun could repeat a change to a model in FastStream's batch",
         "calls",
@@ -196,4 +198,5 @@ INTENDED = {
             becomes("prints", ["new {'name': 'new'}"]),
         ),
     ],
+    "0.12": _SINCE_0_12,
 }

@@ -25,6 +25,7 @@ COMMITS = {
     "0.9": "2184b6b",
     "0.10": "7cccaf0",
     "0.11": "a3ad3af",
+    "0.12": "5370fc3",
 }
 
 uses_deprecated_api = pytest.mark.filterwarnings("ignore:.*docs/upgrading.md")
