@@ -17,6 +17,7 @@ from saferetry._base.steps import Steps, run
 from saferetry._compat.records import Record
 from saferetry._compat.settings import settings_of
 from saferetry._driver.admin import admin_command
+from saferetry._driver.attempt import DriverAttempt
 from saferetry._driver.backend import is_async
 from saferetry._driver.connection import Connection
 from saferetry._driver.operation import WRITE_COMMANDS, Operation
@@ -24,7 +25,9 @@ from saferetry._driver.session import mark_dirty
 from saferetry._driver.timeouts import independent_timeout
 from saferetry._driver.types import AnyClient, AnySession, Command, Document
 from saferetry._retry.client_state import ClientState
+from saferetry._retry.deadlines.operation_budget import OperationBudget
 from saferetry._retry.loop import RetryLoop
+from saferetry._retry.sends import SendHistory
 
 _CANCEL_TIMEOUT = 1.0  # seconds
 
@@ -75,9 +78,9 @@ class RecordRetryLoop(RetryLoop):
     def __init__(
         self, operation: Operation, session: AnySession, state: ClientState, record: Record
     ) -> None:
-        super().__init__(operation, session, state)
+        sends = _RecordSendHistory(operation, session, state, record)
+        super().__init__(operation, session, state, sends)
         self._record = record
-        self._settings = settings_of(operation.client)
 
     def run(self) -> Steps[Any]:
         """Run the operation, and cancel a write that ends without the server's answer."""
@@ -97,10 +100,23 @@ class RecordRetryLoop(RetryLoop):
             with _lock:
                 _in_flight.pop(self._session, None)
 
+
+class _RecordSendHistory(SendHistory):
+    """Keeps track of a record's writes, so that they can be cancelled."""
+
+    def __init__(
+        self, operation: Operation, session: AnySession, state: ClientState, record: Record
+    ) -> None:
+        super().__init__(operation, state)
+        self.budget = _RecordBudget(operation, self.attempt, state, record)
+        self._session = session
+        self._record = record
+        self._settings = settings_of(operation.client)
+
     def on_command(self, command: Command, connection: Connection, *, is_retryable: bool) -> None:
         """Note a write's session, and refuse to send it for a partition that was lost."""
         super().on_command(command, connection, is_retryable=is_retryable)
-        operation = self._operation
+        operation = self.operation
         if operation.name not in WRITE_COMMANDS:
             return
         # Killing the application's own session would also close its cursors.
@@ -112,10 +128,22 @@ class RecordRetryLoop(RetryLoop):
                 _in_flight[self._session] = write
         self._record.check_held()
 
+
+class _RecordBudget(OperationBudget):
+    """Ends with the record's time."""
+
+    def __init__(
+        self, operation: Operation, attempt: DriverAttempt, state: ClientState, record: Record
+    ) -> None:
+        super().__init__(operation, attempt, state)
+        self._record = record
+        self._settings = settings_of(operation.client)
+
     @property
-    def _remaining(self) -> float:
+    def remaining(self) -> float:
+        """The seconds within which another attempt may start."""
         # In 0.1, each attempt could wait for a server anew.
         settings = self._settings
-        window = min(settings.max_attempts * self._retry_seconds, settings.retry_ms / 1000)
-        ends = max(self._deadline, self._started + window)
+        window = min(settings.max_attempts * self._seconds, settings.retry_ms / 1000)
+        ends = max(self._ends, self.started + window)
         return min(ends - time.monotonic(), time_left(), self._record.remaining())

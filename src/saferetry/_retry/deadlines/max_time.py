@@ -20,6 +20,8 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import TypeVar
 
+from pymongo.errors import NetworkTimeout, PyMongoError
+
 from saferetry._base.deadline import MAX_TIME_RATIO, capped, current_deadline
 from saferetry._base.steps import Steps
 from saferetry._driver.bulk import Bulk
@@ -106,6 +108,17 @@ class TimeLimit:
         if wait and not self.is_applications:
             command["maxTimeMS"] = _limit_for(wait)
             self.is_injected = True
+
+    def as_network_timeout(self, exc: PyMongoError) -> NetworkTimeout:
+        """Translate the error of a command that the injected limit has stopped.
+
+        The application set no limit, so it expects a socket timeout. As a write concern error the
+        code means "applied but not yet replicated", and a resend waits again.
+        """
+        limit = "its deadline" if self.is_from_deadline else "the socket timeout"
+        timeout = NetworkTimeout(f"exceeded {limit} and was stopped on the server")
+        timeout.__cause__ = exc
+        return timeout
 
     def lengthen_for_write(self, available: float, *, at_once: bool) -> None:
         """Give the resend of a write about twice the time, or all available seconds `at_once`.
