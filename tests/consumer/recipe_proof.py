@@ -34,8 +34,13 @@ from tests.support.faults import allow_unfired
 from tests.support.manual import BLOCK, ROOT
 
 _BLOCKS = BLOCK.findall((ROOT / "docs/existing-consumer.md").read_text(encoding="utf-8"))
+_FRAMEWORK_BLOCKS = BLOCK.findall((ROOT / "docs/frameworks.md").read_text(encoding="utf-8"))
 PROGRAMS = {title: text for language, title, text in _BLOCKS if language == "python"}
-THREAD_RECIPE = PROGRAMS.pop("consumer_thread.py")  # it imports its loop, and cannot run alone
+PROGRAMS |= {title: text for _, title, text in _FRAMEWORK_BLOCKS if title.startswith("faststream")}
+# These cannot run alone.
+THREAD_RECIPE = PROGRAMS.pop("consumer_thread.py")
+ON_FAILURE_RECIPE = PROGRAMS.pop("store_failure.py")
+DECODER_RECIPE = PROGRAMS.pop("faststream_decoder.py")
 _VARIABLES = [
     variable
     for language, _, text in _BLOCKS

@@ -18,7 +18,7 @@ from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
 from tests.consumer.producers import LostAcknowledgement, abort_then_commit, produce_with_a_retry
-from tests.consumer.recipe_proof import PROGRAMS, THREAD_RECIPE
+from tests.consumer.recipe_proof import DECODER_RECIPE, ON_FAILURE_RECIPE, PROGRAMS, THREAD_RECIPE
 from tests.outbox.publisher import Publisher
 from tests.support import eventually
 from tests.support.manual import ROOT
@@ -31,7 +31,8 @@ pytestmark = [pytest.mark.apache_kafka, pytest.mark.timeout(600)]
 SHOP_URI = "mongodb://localhost:27017/shop?replicaSet=rs0"
 SINGLE = "single_message_loop.py"
 FASTSTREAM = "faststream_app.py"
-LOOPS_OVER_POLLS = ["kafka_python_loop.py", "confluent_loop.py", "aiokafka_loop.py"]
+COLLECTING = "kafka_python_loop.py"
+LOOPS_OVER_POLLS = [COLLECTING, "confluent_loop.py", "aiokafka_loop.py"]
 TOMBSTONE = None
 BINARY = b"\x00\x00\x00\x00\x07\xff\xfe"  # as from a schema registry's serializer
 INVALID = [TOMBSTONE, BINARY, b"\xff", b"[]"]
@@ -94,6 +95,11 @@ class Billing:
 
     def balances(self):
         return {each["_id"]: each["cents"] for each in self.database.accounts.find()}
+
+    def failures(self):
+        """Return the offset and the value of each message that `on_failure` has stored."""
+        stored = self.database.failures.find({"topic": self.topic, "partition": 0}).sort("offset")
+        return [(each["offset"], each["value"]) for each in stored]
 
     def catch_up(self):
         """Wait until the program has committed a further payment, which is then taken out."""
@@ -178,11 +184,42 @@ def test_a_failed_loop_in_a_thread_ends_the_process_and_resumes_at_its_message(b
     assert billing.balances() == {"ann": 1, "bob": 2, "cat": 3}
 
 
+def test_a_loop_that_writes_by_size_or_time_commits_nothing_that_it_has_only_collected(billing):
+    short_session = "session_timeout_ms=2000, heartbeat_interval_ms=500"  # for the killed member
+    program = replaced(PROGRAMS[COLLECTING], {"group_id=": f"{short_session}, group_id="})
+    only_by_size = {
+        "size=500, seconds=1": "size=3, seconds=3600",
+        "messages.extend(polled)": "messages.extend(polled); print(polled, flush=True)",
+    }
+    billing.produce(*(payment("ann", cents) for cents in (1, 2, 4, 8, 16)))
+    with billing.running(replaced(program, only_by_size)):
+        eventually(lambda: "offset=4" in billing.log(), TIMEOUT)
+    assert billing.balances() == {"ann": 7}
+    assert billing.committed() == 3
+
+    with billing.running(program):
+        billing.catch_up()
+    assert billing.balances() == {"ann": 31}
+
+
+# Where `on_failure` finds the message, by the name of the handler's parameter.
+FAILED_MESSAGES = {
+    "credit(messages)": 'failure.arguments["messages"]',
+    "credit(message)": '[failure.arguments["message"]]',
+    "credit(polled)": 'sum(failure.arguments["polled"].values(), [])',
+    "credit(message: KafkaMessage)": 'failure.arguments["message"].raw_message',
+}
+
+
 def with_on_failure(program):
-    """Follow the page's advice."""
-    define, wait = ("async def", "await ") if "async def credit" in program else ("def", "")
-    function = f"{define} store(failure):\n    {wait}accounts.database.failures.insert_one({{}})\n"
-    program = replaced(program, {"@app.once()": "@app.once(on_failure=store)"})
+    """Add the page's function, with the changes that the page names for this kind of program."""
+    (messages,) = (code for handler, code in FAILED_MESSAGES.items() if handler in program)
+    function = replaced(ON_FAILURE_RECIPE, {'failure.arguments["messages"]': messages})
+    if "confluent_kafka" not in program:
+        function = re.sub(r"(message\.\w+)\(\)", r"\1", function)
+    if "async def credit" in program:
+        function = replaced(function, {"def ": "async def ", "client.": "await client."})
+    program = replaced(program, {"@app.once()": "@app.once(on_failure=store_failure)"})
     return replaced(program, {"app = App(": f"{function}app = App("})
 
 
@@ -191,7 +228,7 @@ def test_on_failure_takes_the_loop_over_single_messages_past_a_refused_write(bil
     with billing.running(with_on_failure(PROGRAMS[SINGLE])):
         billing.catch_up()
     assert billing.balances() == {"bob": 2}
-    assert billing.database.failures.count_documents({}) == 1
+    assert billing.failures() == [(0, payment("ann", "not a number"))]
 
 
 @pytest.mark.parametrize("title", LOOPS_OVER_POLLS)
@@ -205,7 +242,18 @@ def test_a_loop_over_polls_stops_at_invalid_messages_until_it_has_on_failure(bil
     with billing.running(with_on_failure(PROGRAMS[title])):
         billing.catch_up()
     assert billing.balances() == {"ann": 1}
-    assert billing.database.failures.count_documents({}) == len(INVALID)
+    assert billing.failures() == list(enumerate(INVALID))
+
+
+def with_validation_in_the_handler(program):
+    """Follow the advice for FastStream and invalid messages."""
+    validating = {
+        "@broker.subscriber(": f"{DECODER_RECIPE}@broker.subscriber(",
+        "parser=parse,": "parser=parse, decoder=keep_bytes,",
+        "(payments: list[Payment], message: KafkaMessage):": "(message: KafkaMessage):\n"
+        "    payments = [Payment.model_validate_json(body) for body in message.body]",
+    }
+    return with_on_failure(replaced(program, validating))
 
 
 def test_faststream_repeats_invalid_messages_until_the_handler_validates_them(billing):
@@ -215,14 +263,18 @@ def test_faststream_repeats_invalid_messages_until_the_handler_validates_them(bi
         process.terminate(TIMEOUT)
     assert billing.committed() < 0
 
-    validating = {
-        "(payments: list[Payment], message: KafkaMessage):": "(message: KafkaMessage):\n"
-        "    payments = [Payment.model_validate_json(body) for body in message.body]"
-    }
-    with billing.running(with_on_failure(replaced(PROGRAMS[FASTSTREAM], validating))):
+    with billing.running(with_validation_in_the_handler(PROGRAMS[FASTSTREAM])):
         billing.catch_up()
     assert billing.balances() == {"ann": 1}
-    assert billing.database.failures.count_documents({}) == len(INVALID)
+    assert billing.failures() == list(enumerate(INVALID))
+
+
+def test_faststream_gets_past_invalid_messages_that_have_a_content_type(billing):
+    billing.produce(*INVALID, payment("ann", 1), headers={"content-type": b"application/json"})
+    with billing.running(with_validation_in_the_handler(PROGRAMS[FASTSTREAM])):
+        billing.catch_up()
+    assert billing.balances() == {"ann": 1}
+    assert billing.failures() == list(enumerate(INVALID))
 
 
 def tutorial_program(name):
