@@ -18,6 +18,7 @@ from pymongo.synchronous.mongo_client import MongoClient as _DriverClient
 from saferetry import _deprecated
 from saferetry._base.background_log import logging_in_background
 from saferetry._base.deadline import current_deadline, current_poll
+from saferetry._base.objects import module_name_of
 from saferetry._base.secrets import handles_secrets
 from saferetry._base.signatures import with_parameters_of
 from saferetry._base.steps import Steps
@@ -282,7 +283,7 @@ def require_own_client(client: object, subject: str) -> None:
     if isinstance(client, MongoClient | AsyncMongoClient):
         return
     given = client.__class__
-    packages = {base.__module__.partition(".")[0] for base in given.__mro__}
+    packages = {module_name_of(base).partition(".")[0] for base in given.__mro__}
     if given.__name__.endswith(("Database", "Collection")):
         remedy = "pass the client that it belongs to"
     elif "mongomock" in packages or "mongomock_motor" in packages:
@@ -297,6 +298,5 @@ def require_own_client(client: object, subject: str) -> None:
         remedy = "from saferetry import MongoClient"
     else:
         remedy = "pass saferetry.MongoClient(uri), or AsyncMongoClient(uri) for async code"
-    raise ConfigurationError(
-        f"{subject} needs a saferetry client, not {given.__module__}.{given.__qualname__}: {remedy}"
-    )
+    name = f"{module_name_of(given)}.{given.__qualname__}"
+    raise ConfigurationError(f"{subject} needs a saferetry client, not {name}: {remedy}")

@@ -12,6 +12,8 @@ import threading
 from collections.abc import Iterator
 from contextvars import ContextVar
 
+from saferetry._base.objects import module_name_of
+
 _log = logging.getLogger("saferetry")
 _may_hold_lock: ContextVar[bool] = ContextVar("saferetry_may_hold_lock", default=False)
 
@@ -31,7 +33,9 @@ def logging_in_background() -> Iterator[None]:
 
 def _stays_in_thread(record: logging.LogRecord) -> bool:
     """Hand a record to a new thread if it needs one, and otherwise let it pass."""
-    if not _may_hold_lock.get() or all(type(x).__module__ in _SELF_CONTAINED for x in _handlers()):
+    if not _may_hold_lock.get():
+        return True
+    if all(module_name_of(type(handler)) in _SELF_CONTAINED for handler in _handlers()):
         return True
     # It is no daemon, so that a short program does not end before its warning is written.
     thread = threading.Thread(target=_log.handle, args=[record], name="saferetry-log", daemon=False)

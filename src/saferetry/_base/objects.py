@@ -22,6 +22,11 @@ CONTAINERS = (dict, list, set, tuple, deque)
 _IMMUTABLE_TYPE = 1 << 8  # CPython's `Py_TPFLAGS_IMMUTABLETYPE`, which no `class` statement sets
 
 
+def module_name_of(definition: object) -> str:
+    """Return the module of a class or function, or "" if it has none, as some of SWIG's classes."""
+    return str(getattr(definition, "__module__", ""))
+
+
 @lru_cache(maxsize=1024)
 def native_base_of(kind: type) -> type:
     """Return the built-in class that holds what an instance has besides its attributes."""
@@ -142,7 +147,7 @@ def content_of(owner: Any) -> list[object]:
     base: Any = native_base_of(kind)
     if base in (object, SimpleNamespace):
         return []
-    if issubclass(base, dict) and base.__module__ in ("builtins", "collections"):
+    if issubclass(base, dict) and module_name_of(base) in ("builtins", "collections"):
         return list(chain.from_iterable(pairs_of(owner)))
     if base in CONTAINERS:
         return items_of(owner)

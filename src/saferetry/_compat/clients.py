@@ -10,6 +10,7 @@ from pymongo.common import SERVER_SELECTION_TIMEOUT
 from pymongo.synchronous import mongo_client as sync_driver
 
 from saferetry import _deprecated
+from saferetry._base.objects import module_name_of
 from saferetry._base.steps import Steps
 from saferetry._compat.errors import require
 from saferetry._driver.adoption import adopt, is_closed
@@ -29,7 +30,7 @@ def wrap(client: Any, settings: Settings | None = None) -> Any:
             "wrap: this client has other settings already: pass them when it is created",
         )
         return client
-    if any(base.__module__ == "mongomock.mongo_client" for base in type(client).__mro__):
+    if any(module_name_of(base) == "mongomock.mongo_client" for base in type(client).__mro__):
         return _deprecated.load("testing.client").LegacyMockClient(client, settings)
     require(
         isinstance(client, sync_driver.MongoClient | async_driver.AsyncMongoClient),

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from types import CodeType, NoneType, SimpleNamespace
 from typing import Annotated, Any, TypeVar, Union, get_args, get_origin
 
+from saferetry._base.objects import module_name_of
 from saferetry._base.signatures import annotated_names, annotation_of, annotation_text
 from saferetry._consumer.decoding import Decoder, Passing, function_for_annotation
 from saferetry._consumer.typed_message import Message
@@ -213,7 +214,7 @@ def _is_message(member: Any) -> bool:
     if not isinstance(cls, type):
         return False
     # An application may have a package `kafka` of its own, but no library's message is a model.
-    is_of_library = cls.__module__.partition(".")[0] in _KAFKA_PACKAGES
+    is_of_library = module_name_of(cls).partition(".")[0] in _KAFKA_PACKAGES
     return (is_of_library and not hasattr(cls, "model_validate_json")) or all(
         callable(getattr(cls, name, None)) for name in ("value", "offset")
     )

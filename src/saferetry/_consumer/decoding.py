@@ -11,6 +11,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+from saferetry._base.objects import module_name_of
 from saferetry._base.schema_registry import Trouble, fault_of_reply, registry_fault
 from saferetry._base.signatures import signature_of
 from saferetry._base.steps import Steps
@@ -201,7 +202,7 @@ def _json_validator(subject: str, value: Any) -> Callable[[bytes], object]:
 
 
 def _is_deserializer(cls: type) -> bool:
-    return any(base.__module__ == "confluent_kafka.serialization" for base in cls.__mro__)
+    return any(module_name_of(base) == "confluent_kafka.serialization" for base in cls.__mro__)
 
 
 def _accepts(function: Callable[..., object], argument_count: int) -> bool:

@@ -11,6 +11,7 @@ from types import CodeType, FunctionType
 from typing import Any
 from uuid import UUID
 
+from saferetry._base.objects import module_name_of
 from saferetry._driver.topology import namespace_of
 
 _CONSTANT_TYPES = (str, int, bytes, UUID, FunctionType, type)
@@ -91,5 +92,5 @@ def _describe(value: Any, seen: list[Any]) -> object:
         return repr(value)
     if namespace_of(value):
         return _ADDRESS.sub("", repr(value))
-    is_service = type(value).__module__.partition(".")[0] in _SERVICE_PACKAGES
+    is_service = module_name_of(type(value)).partition(".")[0] in _SERVICE_PACKAGES
     return type(value) if is_service else id(value)

@@ -14,6 +14,7 @@ from uuid import UUID
 from bson import ObjectId
 
 from saferetry._base.clock import DATE_TYPES
+from saferetry._base.objects import module_name_of
 from saferetry._base.signatures import annotation_of, signature_of
 from saferetry._base.validation import require
 from saferetry._identity.fingerprint import is_comparable
@@ -114,7 +115,7 @@ class MessageParameters:
         """Return the parameter's `Context` or `Depends`, or None."""
         metadata = getattr(self._annotation_of(name), "__metadata__", ())
         for marker in (self._parameters[name].default, *metadata):
-            if type(marker).__module__.partition(".")[0] in _INJECTING_PACKAGES:
+            if module_name_of(type(marker)).partition(".")[0] in _INJECTING_PACKAGES:
                 return marker
         return None
 

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from saferetry._base.kafka_headers import read_headers
-from saferetry._base.objects import has_key, is_attribute_dict
+from saferetry._base.objects import has_key, is_attribute_dict, module_name_of
 from saferetry._driver.topology import namespace_of
 from saferetry._values.models import is_model_class
 from saferetry._values.serialization import SCALAR_TYPES
@@ -177,7 +177,7 @@ def message_of(value: Any) -> MessageIdentity | None:
 @lru_cache(maxsize=1024)
 def is_library_class(kind: type) -> bool:
     """Return whether a class is exactly that of a client library's messages."""
-    return (kind.__module__, kind.__name__) in _LIBRARY_CLASSES
+    return (module_name_of(kind), kind.__name__) in _LIBRARY_CLASSES
 
 
 def _headers_of(message: object) -> tuple[object, ...]:

@@ -20,6 +20,7 @@ from uuid import UUID
 
 from bson import Code, ObjectId
 
+from saferetry._base.objects import module_name_of
 from saferetry._values.equality import is_faithful
 from saferetry._values.models import (
     dataclass_fields,
@@ -66,7 +67,7 @@ def reduce(value: Any, *, normal: bool) -> Reduced | None:
         return Reduced("timedelta", [value.days, value.seconds, value.microseconds])
     if isinstance(value, PurePath):
         return Reduced("path", value.as_posix())
-    if isinstance(value, dt.time | complex) or type(value).__module__ in _TEXT_MODULES:
+    if isinstance(value, dt.time | complex) or module_name_of(type(value)) in _TEXT_MODULES:
         return Reduced(type(value).__name__, str(value))
     if is_link(value):
         return Reduced("link", value.ref)

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Annotated, Any
 
+from saferetry._base.objects import module_name_of
 from saferetry._base.signatures import signature_of
 from saferetry._base.validation import install_hint
 from saferetry._values import tagged_json
@@ -153,7 +154,7 @@ class Adapter:
         return text, rebuilt
 
     def _as_json(self, value: object) -> object:
-        if type(value).__module__ == "ipaddress":  # unknown to Pydantic 2.11
+        if module_name_of(type(value)) == "ipaddress":  # unknown to Pydantic 2.11
             return str(value)
         try:
             return self._to_json(value)

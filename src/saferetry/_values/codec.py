@@ -17,6 +17,7 @@ import bson
 
 from saferetry._base.blame import UnusableValueError
 from saferetry._base.flask_request import current_flask_request
+from saferetry._base.objects import module_name_of
 from saferetry._driver.types import AnyClient
 from saferetry._values.adapter import MismatchError, UnusableTypeError, data_in
 from saferetry._values.declared import DeclaredType
@@ -145,7 +146,7 @@ class ValueCodec:
 
     def _remedy_for(self, value: object) -> str:
         is_django_model = any(
-            f"{base.__module__}.{base.__name__}" == "django.db.models.base.Model"
+            f"{module_name_of(base)}.{base.__name__}" == "django.db.models.base.Model"
             for base in type(value).__mro__
         )
         if is_django_model:

@@ -7,6 +7,7 @@ import io
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from saferetry._base.objects import module_name_of
 from saferetry._values.models import is_instance
 
 # The length of the schema's ID after each first byte of Confluent's wire format. No plain message
@@ -19,7 +20,7 @@ _MAX_VARINT_BITS = 35
 def is_protobuf_class(value: object) -> bool:
     """Return whether a value is the generated class of a message."""
     return isinstance(value, type) and any(
-        (base.__module__, base.__name__) == ("google.protobuf.message", "Message")
+        (module_name_of(base), base.__name__) == ("google.protobuf.message", "Message")
         for base in value.__mro__
     )
 

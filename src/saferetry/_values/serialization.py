@@ -14,6 +14,7 @@ from bson.codec_options import CodecOptions, DatetimeConversion, TypeRegistry
 from bson.errors import BSONError
 
 from saferetry._base.clock import DATE_TYPES
+from saferetry._base.objects import module_name_of
 from saferetry._driver.types import AnyClient
 
 # Most values have one of these immutable types, and need neither copying nor converting.
@@ -77,7 +78,7 @@ def stored_form(value: object, client: AnyClient) -> Any:
 
 def is_write_result(value: object) -> bool:
     """Return whether a value is what one of PyMongo's write methods returns."""
-    return type(value).__module__ == "pymongo.results"
+    return module_name_of(type(value)) == "pymongo.results"
 
 
 def is_unknown_class(exc: Exception) -> bool:

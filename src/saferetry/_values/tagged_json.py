@@ -21,6 +21,7 @@ import bson
 from bson import ObjectId
 
 from saferetry._base.clock import DATE_TYPES
+from saferetry._base.objects import module_name_of
 from saferetry._values.models import (
     WRITE_RESULTS,
     arguments_of,
@@ -125,7 +126,7 @@ def _tag(value: Any) -> tuple[str, object] | None:
     for collection in _COLLECTIONS:
         if isinstance(value, collection):
             return f"${collection.__name__}", list(value)
-    if type(value).__module__.startswith("bson."):
+    if module_name_of(type(value)).startswith("bson."):
         return "$bson", bson.encode({"value": value})
     if isinstance(value, bytes | bytearray):
         return "$bytes", base64.b64encode(value).decode()

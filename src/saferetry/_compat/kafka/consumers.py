@@ -9,6 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from saferetry._base.objects import module_name_of
 from saferetry._base.steps import Steps, run, run_async
 from saferetry._compat.errors import UsageError, require
 from saferetry._compat.kafka.messages import Message, Partition
@@ -178,7 +179,7 @@ def _only(batches: Mapping[object, list[object]]) -> Message | None:
 
 def adapt(consumer: Any, *, is_async: bool) -> Consumer:
     """Return the adapter for a consumer that does not commit by itself."""
-    packages = {base.__module__.partition(".")[0] for base in type(consumer).__mro__}
+    packages = {module_name_of(base).partition(".")[0] for base in type(consumer).__mro__}
     if is_async and "aiokafka" in packages:
         import aiokafka
 

@@ -15,6 +15,7 @@ from typing import Any
 from pymongo import WriteConcern
 
 from saferetry._base.error_codes import code_of, has_label
+from saferetry._base.objects import module_name_of
 from saferetry._base.steps import Steps, run, run_async
 from saferetry._compat.blocks import record
 from saferetry._compat.errors import DeadLetterError, require
@@ -168,7 +169,7 @@ def _describe_write(write: WriteView) -> dict[str, object]:
 
 
 def _class_of(exc: BaseException | None) -> str | None:
-    return None if exc is None else f"{type(exc).__module__}.{type(exc).__qualname__}"
+    return None if exc is None else f"{module_name_of(type(exc))}.{type(exc).__qualname__}"
 
 
 def _storable(data: object) -> object:

@@ -28,7 +28,14 @@ from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 from saferetry._base.flask_request import current_flask_request
-from saferetry._base.objects import CONTAINERS, dict_of, items_of, native_base_of, slots_of
+from saferetry._base.objects import (
+    CONTAINERS,
+    dict_of,
+    items_of,
+    module_name_of,
+    native_base_of,
+    slots_of,
+)
 from saferetry._identity.messages import is_consumer
 from saferetry._values.models import is_instance
 from saferetry._values.serialization import LEAF_TYPES
@@ -180,7 +187,7 @@ def role_of(value: object) -> Role:
 
 @lru_cache(maxsize=1024)
 def _role_of_class(kind: type) -> Role:
-    module = str(kind.__module__)
+    module = module_name_of(kind)
     if issubclass(kind, _NO_INPUT) or module == "unittest.mock":
         return Role.NONE
     # A WSGI server's body need not derive from `IOBase`.

@@ -21,7 +21,7 @@ from uuid import UUID
 from bson import ObjectId
 
 from saferetry._base.clock import DATE_TYPES
-from saferetry._base.objects import CONTAINERS, dict_of, items_of, slots_of
+from saferetry._base.objects import CONTAINERS, dict_of, items_of, module_name_of, slots_of
 from saferetry._driver.binding import current_transaction
 from saferetry._idempotency.reset import odm_saves
 from saferetry._idempotency.reset.object_states import ObjectState, StateTable, keep, table_for
@@ -131,7 +131,7 @@ class DocumentSnapshot:
         if issubclass(kind, self._classes):
             self._save(value)
             return True
-        if not depth or str(kind.__module__).startswith(("pymongo.", "saferetry.")):
+        if not depth or module_name_of(kind).startswith(("pymongo.", "saferetry.")):
             return False
         if issubclass(kind, CONTAINERS):
             sample = items_of(value, _SEARCH_WIDTH)
