@@ -83,3 +83,9 @@ def test_run_warns_too(shop, caplog):
 def test_the_error_for_a_callable_object_does_not_send_its_decorator_above():
     with pytest.raises(ConfigurationError, match=r"put @app\.topic on a function that calls it$"):
         App("shop").topic("jobs")(functools.partial(print))
+
+
+def test_advice_to_move_a_decorator_excepts_one_that_catches_errors(caplog):
+    feed_twice(f"@audited\n{TOPIC}{HANDLER}")
+    assert "Never move one that retries or catches errors" in caplog.text
+    assert "dead_letters=" in caplog.text

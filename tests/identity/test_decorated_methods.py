@@ -111,3 +111,21 @@ def test_a_wrapper_that_hides_async_def_is_named():
         @App("shop", AsyncMockClient()).once(key="order")
         @timed
         async def handle(order): ...
+
+
+def test_advice_to_reorder_excepts_a_decorator_that_catches_errors(app, caplog):
+    @dataclass
+    class Sink:
+        connection: object = None
+
+        @timed
+        @app.once(key="order")
+        def handle(self, order): ...
+
+    class Sales(Sink): ...
+
+    with pytest.raises(ConfigurationError) as refusal:
+        Sales(object()).handle(7)
+    (warning,) = caplog.messages
+    for advice in (warning, str(refusal.value)):
+        assert "Leave no decorator below it that retries or catches errors" in advice
