@@ -1,8 +1,11 @@
 """Handlers that take Django's request. `test_django_requests.py` gives them to Django's runner."""
 
 import contextvars
+import threading
 from contextlib import suppress
+from dataclasses import dataclass, field
 
+import pydantic
 from django.contrib import auth, messages
 from django.db import models
 from django.forms import modelform_factory
@@ -16,6 +19,21 @@ from saferetry.integrations.django import create_app
 
 shop = create_app("shop")
 urlpatterns = [path("", lambda request: HttpResponse(request.META["view"](request)))]
+
+
+class Wallet(pydantic.BaseModel):
+    cents: int = 100
+
+
+@dataclass
+class Purse:
+    cents: int = 100
+
+
+@dataclass
+class Meter:
+    calls: int = 0
+    lock: object = field(default_factory=threading.Lock)
 
 
 def as_another_caller(function, **arguments):
@@ -219,3 +237,43 @@ class RequestTests(SimpleTestCase):
 
         self.post(view)
         assert (self.runs, Order.objects.get().items) == (2, ["book", "pen", "card"])
+
+    def check_custom_field_is_charged_once(self, wallet):
+        @self.handler
+        def charge(request, form):
+            customer = form.save(commit=False)
+            customer.wallet.cents -= 30
+            customer.balance = customer.wallet.cents
+            customer.save()
+            self.meet_one_conflict()
+
+        def view(request):
+            request.user.wallet = wallet  # where a custom field keeps its value
+            form_class = modelform_factory(Customer, fields=["name"])
+            charge(request, form_class({"name": "alicia"}, instance=request.user))
+
+        self.client.force_login(self.customer)
+        self.post(view)
+        assert (self.runs, Customer.objects.get().balance) == (2, 70)
+
+    def test_a_users_pydantic_model_is_reset(self):
+        self.check_custom_field_is_charged_once(Wallet())
+
+    def test_a_users_dataclass_is_reset(self):
+        self.check_custom_field_is_charged_once(Purse())
+
+    def test_a_service_that_the_user_refers_to_keeps_other_threads_changes(self):
+        meter = Meter()
+
+        @self.handler
+        def charge(request):
+            meter.calls += 1
+            self.meet_one_conflict()
+
+        def view(request):
+            request.user.meter = meter
+            charge(request)
+
+        self.client.force_login(self.customer)
+        self.post(view)
+        assert meter.calls == 2
