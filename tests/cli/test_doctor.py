@@ -289,3 +289,50 @@ def test_doctor_and_worker_agree_on_kafkas_settings(shop, settings, is_refused):
         shop.produce(["order"])
         shop.consume(app, **settings)
         assert shop.effects == ["order"]
+
+
+def finding_of(topic, uri):
+    return next((finding for finding in examine(uri) if finding.topic == topic), None)
+
+
+def test_write_concern_is_the_servers_real_default(auth_server):
+    uri = database_uri(auth_server).replace("//", "//root:root@") + "&authSource=admin"
+    assert finding_of("write concern", uri).found == "w=majority"
+    with pymongo.MongoClient(uri) as client:
+        client.admin.command("setDefaultRWConcern", defaultWriteConcern={"w": 1})
+        try:
+            default = finding_of("write concern", uri)
+            chosen = finding_of("write concern", f"{uri}&w=majority")
+        finally:
+            client.admin.command("setDefaultRWConcern", defaultWriteConcern={"w": "majority"})
+    assert default.found.startswith("w=1: ")
+    assert default.change == "set w=majority in the URI"
+    assert (chosen.found, chosen.change) == ("w=majority", "")
+
+
+def test_default_write_concern_that_the_user_may_not_read_is_not_guessed(auth_server):
+    finding = finding_of("write concern", reader_uri(auth_server))
+    assert finding.found == "the server's default, which this user may not read"
+    assert (finding.change, finding.is_wrong) == ("set w=majority in the URI", False)
+
+
+def test_default_write_concern_of_a_standalone_is_one(standalone):
+    assert finding_of("write concern", standalone.uri).found.startswith("w=1")
+
+
+@pytest.mark.parametrize(
+    ("version", "lacking", "is_wrong"),
+    [([4, 2, 15, 0], "handlers need MongoDB 4.4", True), ([4, 4, 2, 0], "MongoDB 5.0", False)],
+)
+def test_old_server_is_told_the_minimum_versions(mongod, monkeypatch, version, lacking, is_wrong):
+    assert finding_of("release", mongod.uri) is None
+    build_info = {"version": ".".join(map(str, version[:3])), "versionArray": version}
+    monkeypatch.setattr(pymongo.MongoClient, "server_info", lambda client: build_info)
+    finding = finding_of("release", mongod.uri)
+    assert lacking in finding.found
+    assert (finding.change.startswith("upgrade MongoDB"), finding.is_wrong) == (True, is_wrong)
+
+
+def test_server_that_the_driver_finds_too_old_is_not_blamed_on_the_uri(mongod, monkeypatch):
+    monkeypatch.setattr("pymongo.common.MIN_SUPPORTED_WIRE_VERSION", 99)
+    assert required_changes(database_uri(mongod))["server"].startswith("upgrade MongoDB")

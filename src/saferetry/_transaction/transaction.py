@@ -38,7 +38,7 @@ from saferetry._driver.operation import TRANSACTION_ENDS, Operation
 from saferetry._driver.outside import changes_only_documents, targets_of
 from saferetry._driver.session import mark_dirty, new_session
 from saferetry._driver.timeouts import independent_timeout
-from saferetry._driver.topology import may_be_sharded
+from saferetry._driver.topology import UPGRADE_REMEDY, may_be_sharded, writes_to_server_before_4_4
 from saferetry._driver.types import AnyClient, AnySession
 from saferetry._retry.compat_hooks import compat_hooks
 from saferetry._retry.retry_log import CallLabel
@@ -52,7 +52,7 @@ from saferetry._transaction.replay.log import StatementLog
 from saferetry._transaction.sender import StatementSender
 from saferetry._transaction.state import State, Trigger
 from saferetry._transaction.ticket_lock import TicketLock
-from saferetry.errors import TransactionUsageError
+from saferetry.errors import ConfigurationError, TransactionUsageError
 
 _POLL_INTERVAL = 0.001  # seconds
 _KILL_TIMEOUT = 2.0  # seconds
@@ -388,6 +388,8 @@ class ServerTransaction(Transaction, StatementExecutor):
             self._refuse_if_unsupported(operation)
             if operation.name in _RUN_OUTSIDE:
                 return (yield from self._execute_outside(operation))
+            if not (operation.is_read or self._log.sent_write):
+                self._refuse_old_server()
             contention = self.budget.contention
             started = clock.monotonic() - contention.seconds_behind_others
             transactions = self._sender.transactions
@@ -470,6 +472,16 @@ class ServerTransaction(Transaction, StatementExecutor):
             raise self.refuse("db.command", USE_COLLECTION_METHODS)
         if operation.is_aggregate_write:
             raise self.refuse("$out and $merge", WRITE_THE_RESULTS)
+
+    def _refuse_old_server(self) -> None:
+        """Refuse to write to a server that would reject each write's `comment` as a bad request."""
+        if writes_to_server_before_4_4(self._client):
+            error = ConfigurationError(
+                "a handler's writes need MongoDB 4.4 or later, and this server is older: "
+                + UPGRADE_REMEDY
+            )
+            self.lifecycle.doom(error, retry=False)
+            raise error
 
     def _undo_if_rolled_back(self) -> None:
         """Refuse and undo the operation of a task that has outlived a failed nested call."""
