@@ -203,3 +203,12 @@ def test_call_that_does_not_fit_the_signature_names_the_handler():
 def test_topic_handler_must_take_one_argument(function):
     with pytest.raises(ConfigurationError, match="must take one argument"):
         App(random_name("app")).topic("orders")(function)
+
+
+@pytest.mark.parametrize(
+    "decorator", [lambda app: app.once(key="key"), lambda app: app.after_commit]
+)
+def test_coroutine_function_with_a_sync_client_is_first_offered_a_plain_def(decorator):
+    app = App(random_name("app"), MockClient())
+    with pytest.raises(ConfigurationError, match=r"plain `def`.*AsyncMongoClient.*`await`"):
+        decorator(app)(coroutine_function)

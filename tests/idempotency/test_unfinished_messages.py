@@ -98,3 +98,27 @@ async def test_handlers_own_error_stays_as_it_is(service):
     with pytest.raises(HandlerError) as caught:
         await done(handle(message(7)))
     assert not hasattr(caught.value, "__notes__")
+
+
+@pytest.mark.parametrize(
+    ("size", "code", "is_too_slow"),
+    [(2, 50, True), (1, 50, False), (2, 24, False)],
+    ids=["batch that times out", "single message", "another error"],
+)
+async def test_only_a_batch_that_times_out_is_told_to_poll_fewer_messages(
+    service, size, code, is_too_slow
+):
+    service.connect(handler_retry_ms=2_000)
+
+    @service.once(None)
+    async def handle(batch):
+        await done(service.db.c.insert_many([{} for _ in batch]))
+
+    admin = service.plain_db.client
+    with (
+        fail_command(admin, app_name=service.app.name, commands=["insert"], errorCode=code),
+        pytest.raises(OperationFailure) as caught,
+    ):
+        await done(handle([message(offset) for offset in range(size)]))
+    remedy = "Poll fewer messages, or raise SAFERETRY_HANDLER_RETRY_MS"
+    assert (remedy in "".join(caught.value.__notes__)) == is_too_slow

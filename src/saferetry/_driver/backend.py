@@ -13,6 +13,12 @@ from saferetry._base import steps
 from saferetry._base.steps import Steps
 from saferetry._driver.types import AnyClient
 
+# A plain `def` comes first, because with the other client one forgotten `await` loses a write.
+NEEDS_ASYNC_CLIENT = (
+    "is a coroutine function, but its app's client is sync: define it with a plain `def`. To stay "
+    "async, it needs an AsyncMongoClient, and an `await` before each MongoDB operation"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class Backend:

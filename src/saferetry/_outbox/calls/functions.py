@@ -13,7 +13,7 @@ import bson
 from saferetry._base.signatures import explain_hidden_coroutine, signature_of
 from saferetry._base.steps import Steps
 from saferetry._base.validation import require
-from saferetry._driver.backend import is_async
+from saferetry._driver.backend import NEEDS_ASYNC_CLIENT, is_async
 from saferetry._driver.types import AnyClient, Document
 from saferetry._outbox.store import OutboxStore
 from saferetry._runtime import tracing
@@ -63,10 +63,7 @@ class AfterCommitFunction:
 
     def check_client(self, client: AnyClient) -> None:
         """Refuse a coroutine function that the app's handlers could not await."""
-        require(
-            is_async(client) or not self.is_async,
-            f"{self.name} is a coroutine function: its app needs an AsyncMongoClient",
-        )
+        require(is_async(client) or not self.is_async, f"{self.name} {NEEDS_ASYNC_CLIENT}")
         if self._pending_warning and is_async(client):
             _log.warning(
                 "%s %s, unless it runs the coroutine itself", self.name, self._pending_warning
