@@ -129,6 +129,18 @@ def _plain(value: object) -> object:
 class AcceptsNewNames(type):
     """Translates a dataclass's arguments; as a metaclass, also those of its subclasses."""
 
+    @property
+    def __signature__(cls) -> inspect.Signature:
+        """The constructor's, with the new names. `help` would otherwise show that of `__call__`."""
+        _, *parameters = signature_of(cast("Any", cls).__init__).parameters.values()
+        names = {each.name for each in parameters}
+        return inspect.Signature(
+            [
+                each if new_name(each.name) in names else each.replace(name=new_name(each.name))
+                for each in parameters
+            ]
+        )
+
     # With any other return type, pyright would not check the arguments against `__init__`.
     def __call__(cls: type[T], *args: Any, **kwargs: Any) -> T:
         for name in FORMER_NAMES.keys() & kwargs.keys():

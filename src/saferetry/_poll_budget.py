@@ -71,6 +71,9 @@ class Budget:
         self._source: ShareSource | None = None  # if it is a share of a poll
         self._share: Share | None = None  # during the block
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} with {self.remaining():.1f} s left>"
+
     def remaining(self) -> float:
         """Return the seconds that are left, never negative."""
         share = self._share
@@ -155,6 +158,12 @@ class PollBudget:
         limit = former_setting(settings, "max_executions", _MAX_EXECUTIONS)
         self.executions = max(1, min(attempts, limit))
         self._clock = clock
+
+    def __repr__(self) -> str:
+        return (
+            f"{type(self).__name__}(max_poll_interval_ms={round(self._poll.interval * 1000)}, "
+            f"max_poll_records={self._poll.records})"
+        )
 
     @classmethod
     def from_config(

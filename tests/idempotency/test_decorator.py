@@ -12,7 +12,7 @@ from pymongo import MongoClient as PlainClient
 
 from saferetry import App, MongoClient
 from saferetry.errors import ConfigurationError, TransactionUsageError
-from saferetry.testing import MockClient
+from saferetry.testing import MockClient, make_message
 from tests.support import random_name
 from tests.support.driving import done
 from tests.support.sessions import entered
@@ -212,3 +212,21 @@ def test_coroutine_function_with_a_sync_client_is_first_offered_a_plain_def(deco
     app = App(random_name("app"), MockClient())
     with pytest.raises(ConfigurationError, match=r"plain `def`.*AsyncMongoClient.*`await`"):
         decorator(app)(coroutine_function)
+
+
+async def test_decorator_without_parentheses_shares_the_records_of_one_with_them(service):
+    @service.api.function
+    async def credit(message):
+        await done(service.db.c.insert_one({}))
+        return "credited"
+
+    message = make_message("500")
+    for handler in (service.app.once(credit), service.app.once()(credit)):
+        assert await done(handler(message)) == "credited"
+    assert len(service.stored()) == 1
+
+
+@pytest.mark.parametrize("key", ["order", ("shop", "order"), lambda order: order])
+def test_key_without_its_keyword_is_refused(key):
+    with pytest.raises(ConfigurationError, match=r"write @app\.once\(key=\.\.\.\)"):
+        App(random_name("app")).once(key)

@@ -47,7 +47,6 @@ async def test_plain_write_and_a_handler_that_only_reads_still_work(service):
 def test_consumer_stops_without_blaming_a_message(shop):
     app = shop.app()
     shop.add_insert_handler(app, dead_letters=shop.dead)
-    shop.kafka.create_topic(shop.dead)
     shop.produce(["valid"])
     with pytest.raises(ConfigurationError, match=TOO_OLD):
         shop.consume(app)

@@ -34,6 +34,16 @@ async def refund_async(order: str, cents: int) -> int:
     return cents
 
 
+@app.once
+def credit(message: object) -> int:
+    return 0
+
+
+@app.once
+async def credit_async(message: object) -> int:
+    return 0
+
+
 @app.topic("orders")
 def on_order(order: Order) -> None: ...
 
@@ -88,6 +98,12 @@ def settings_check_their_arguments() -> None:
     assert_type(Settings(retry_ms=1, handler_retry_ms=1), Settings)
     Settings(rety_ms=1)  # type: ignore[call-arg]
     Settings(retry_ms="1")  # type: ignore[arg-type]
+
+
+async def once_keeps_parameters_and_result_without_parentheses() -> None:
+    assert_type(credit(make_message("500")), int)
+    assert_type(await credit_async(make_message("500")), int)
+    credit()  # type: ignore[call-arg]
 
 
 async def deliver_twice_keeps_parameters_and_result() -> None:

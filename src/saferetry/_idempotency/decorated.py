@@ -15,6 +15,7 @@ from typing import Any, NoReturn, SupportsIndex
 
 import wrapt
 
+from saferetry._base.objects import module_name_of
 from saferetry.errors import ConfigurationError
 
 # wrapt's classes are generic only for type checkers, and only in some versions.
@@ -41,10 +42,18 @@ def _closure_of(proxy: DecoratedFunction | _DecoratedMethod) -> _UnpicklableClos
     return closure
 
 
+def _describe(proxy: DecoratedFunction | _DecoratedMethod) -> str:
+    """Return a `repr`, without that of a method's object, which may show secrets."""
+    function = proxy.__wrapped__
+    name = getattr(function, "__qualname__", type(function).__qualname__)
+    return f"<{module_name_of(function)}.{name}, decorated by saferetry>"
+
+
 class _DecoratedMethod(_BoundFunctionWrapper):  # type: ignore[misc]  # untyped base
     """A decorated method, which is pickled and copied with its object like any other."""
 
     __closure__ = property(_closure_of)
+    __repr__ = _describe
     # None makes `copy` fall back to `__reduce_ex__`.
     __copy__ = None
     __deepcopy__ = None
@@ -83,6 +92,7 @@ class DecoratedFunction(_FunctionWrapper):  # type: ignore[misc]  # untyped base
 
     __bound_function_wrapper__ = _DecoratedMethod
     __closure__ = property(_closure_of)
+    __repr__ = _describe
     __copy__ = None
     __deepcopy__ = None
 
