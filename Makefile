@@ -55,7 +55,7 @@
 #     make installers    pip, uv and Poetry each install the wheel, the clone and its git URL into a new project
 #     make compose       the manual's compose files on a real mongod, without Docker; needs Node.js and npm, for mongosh
 #     make alerts        the tests of the example's alert rules; needs Prometheus's promtool: PROMTOOL=its-path
-#     make constraints   pins the newest versions that pyproject.toml allows, in constraints.txt
+#     make constraints   pins the newest versions that the requirements allow, in constraints.txt
 #
 #   Benchmarks:
 #     make bench         what it costs, as ratios to plain PyMongo; needs Java and Maven
@@ -69,7 +69,7 @@ WORKERS ?= 6
 FEW_WORKERS ?= 2
 # The tests that `make pytest` selects, and that `make test` and `make test-slow` share.
 MARKS ?= not slice and (both_runners or not async_twin)
-# The tests that `make test` leaves to `make test-slow`.
+# The tests that `make test` leaves to `make test-slow`. tests/startup.py has the same defaults for plain `pytest`.
 LEFT_OUT ?= slow or real_time
 AND_MARKS = $(if $(MARKS), and ($(MARKS)))
 # WITHOUT has the markers that `make matrix` leaves out.
@@ -94,7 +94,7 @@ PIP_INSTALL_UNPINNED := $(BIN)/python -m pip install $(PIP_OPTIONS)
 # The wheel's venv serves one run, which imports few of its modules.
 PIP_INSTALL_FOR_WHEEL := $(BIN)/python -I -m pip --python .out/venv install $(PIP_OPTIONS) $(PINNED) --no-compile
 PINNED_EXTRAS := cli kafka lab prometheus pydantic testing
-PINNED_GROUPS := agents build chart coverage dev docs ecosystem pyright with-gil examples/order_service/pyproject.toml:dev
+PINNED_GROUPS := agents build chart coverage docs pyright examples/order_service/pyproject.toml:dev
 PARALLEL = --numprocesses $(WORKERS) --dist loadgroup
 # A failed test is never rerun: it may have found a lost write.
 PYTEST = $(BIN)/pytest $(PARALLEL)
@@ -105,12 +105,6 @@ CLIENT_TESTS := tests/test_client.py tests/driver tests/retry/test_lost_replies.
 
 # Without cached bytecode, each of the tests' child processes would compile the library again.
 unexport PYTHONDONTWRITEBYTECODE
-
-# The servers create and sync many small files, so the tests keep them in memory if 8 GiB are free there.
-# Some tests run scripts from the same directory.
-HAS_ROOM_IN_MEMORY = $(shell grep -qs ' /dev/shm .*noexec' /proc/mounts || \
-	df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 > 8 * 1024 * 1024')
-pytest check-tests compose test-kafka test-slices test-rolling compare tables coverage: export TMPDIR ?= $(if $(HAS_ROOM_IN_MEMORY),/dev/shm,/tmp)
 
 export KAFKA_VERSION
 ifdef MONGODB
@@ -140,12 +134,12 @@ $(VENV)/.lab: pyproject.toml constraints.txt $(VENV)/.pip
 
 # Free-threaded Python has no wheels of gevent and py-rattler, so it uses the MongoDB that another has downloaded.
 IS_FREE_THREADED = $(filter 1,$(shell $(BIN)/python -c 'import sysconfig; print(sysconfig.get_config_var("Py_GIL_DISABLED"))'))
-WITH_GIL := --editable '.[kafka,lab,testing]' --group with-gil
-WITHOUT_GIL := --editable '.[cli,kafka,testing]' filelock platformdirs
+WITH_GIL := --requirement requirements-dev.txt
+WITHOUT_GIL := --requirement $(VENV)/without-gil.txt --editable '.[cli,kafka,testing]' filelock platformdirs
 
-$(VENV)/.dev: pyproject.toml constraints.txt $(VENV)/.pip
-	$(PIP_INSTALL) --build-constraint constraints.txt $(if $(IS_FREE_THREADED),$(WITHOUT_GIL),$(WITH_GIL)) \
-		--group dev --group ecosystem
+$(VENV)/.dev: pyproject.toml requirements-dev.txt constraints.txt $(VENV)/.pip
+	$(if $(IS_FREE_THREADED),grep -v -e '^--' -e '# needs the GIL' requirements-dev.txt > $(VENV)/without-gil.txt)
+	$(PIP_INSTALL) --build-constraint constraints.txt $(if $(IS_FREE_THREADED),$(WITHOUT_GIL),$(WITH_GIL))
 	touch $@ $(VENV)/.lab
 
 demo: $(VENV)/.lab
@@ -166,7 +160,7 @@ check-tests: $(VENV)/.dev
 
 # Collecting all tests also compiles them, which each worker of a first run would otherwise do.
 collect: $(VENV)/.dev
-	$(BIN)/pytest --collect-only --quiet --quiet
+	$(BIN)/pytest -m "" --collect-only --quiet --quiet
 	$(MAKE) --no-print-directory check-tests PYTEST_ARGS="--collect-only --quiet"
 
 # CI's work that uses one core at a time. Nothing is installed into $(VENV) meanwhile.
@@ -324,7 +318,8 @@ example: mongod packages
 	cd examples/order_service && $(WHEEL_PYTHON) -m pytest
 	cd examples/order_service && $(WHEEL_PYTHON) -m pytest --saferetry-rerun
 
-# The installers in their newest versions, as users have them.
+# The installers in their newest versions, as users have them. Their environments stay out of /dev/shm.
+installers: export TMPDIR ?= /tmp
 installers: packages mongod
 	$(PYTHON) -m venv --without-pip .out/installers
 	$(BIN)/python -m pip --python .out/installers install $(PIP_OPTIONS) --upgrade poetry uv
@@ -473,12 +468,13 @@ coverage: mongod
 		$(BIN)/coverage combine --quiet && $(BIN)/coverage html --quiet && $(BIN)/coverage report && exit $$status
 
 # pip resolves only for the running Python; uv resolves for all versions and platforms at once. It has a venv of its
-# own, so that this works while the pins contradict pyproject.toml.
+# own, so that this works while the pins contradict the requirements. grep drops the line that names the old pins.
 constraints: $(VENV)/.pip
 	$(PYTHON) -m venv --without-pip .out/uv
 	$(BIN)/python -m pip --python .out/uv install $(PIP_OPTIONS) --upgrade --group constraints
 	echo '# The versions that make installs, on Python 3.11 and newer. Written by `make constraints`.' > .out/constraints.txt
-	.out/uv/bin/uv pip compile pyproject.toml $(PINNED_EXTRAS:%=--extra %) $(PINNED_GROUPS:%=--group %) \
+	grep -v '^--' requirements-dev.txt > .out/requirements-dev.in
+	.out/uv/bin/uv pip compile pyproject.toml .out/requirements-dev.in $(PINNED_EXTRAS:%=--extra %) $(PINNED_GROUPS:%=--group %) \
 		--universal --python-version 3.11 --no-header --no-annotate >> .out/constraints.txt
 	mv .out/constraints.txt constraints.txt
 

@@ -9,11 +9,14 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from tests import startup
+
 ROOT = Path(__file__).parents[2]
 LINES = (ROOT / "constraints.txt").read_text().splitlines()
 
 
 def requirements() -> Iterator[Requirement]:
+    yield from (each for each in startup.requirements() if each.name != "saferetry")
     for file in ("pyproject.toml", "examples/order_service/pyproject.toml"):
         metadata = tomllib.loads((ROOT / file).read_text())
         project = metadata.get("project", {})
