@@ -92,6 +92,12 @@ _SINCE_0_11 = [
         f"FastStream poll / async / service with a lock in a model / {_DISTURBED} modifier",
         as_undisturbed,
     ),
+    Intended(
+        "a rerun forgets a request's cache of session data, but not a flag beside it",
+        "programs",
+        "cart_cached_on_a_request",
+        becomes("prints", ["attribute ['book', 'pen']", "flag []"]),
+    ),
 ]
 _SINCE_0_10 = [*_SINCE_0_11]
 _SINCE_0_9 = [*_SINCE_0_10]
@@ -198,5 +204,19 @@ INTENDED = {
             becomes("prints", ["new {'name': 'new'}"]),
         ),
     ],
-    "0.12": _SINCE_0_12,
+    "0.12": [
+        *_SINCE_0_12,
+        Intended(
+            "Release 0.12 could apply a change to a custom field of Django's user twice",
+            "programs",
+            "form_for_a_user_with_a_custom_field",
+            becomes("prints", ["70"]),
+        ),
+        Intended(
+            "Release 0.12 raised in every call of a handler that closed over an object",
+            "programs",
+            "closure_over_a_class_without_module",
+            lambda difference, candidate: {"prints": ["1"], "crash": None}[difference.aspect],
+        ),
+    ],
 }
