@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
 import pymongo
 from pymongo.asynchronous.mongo_client import AsyncMongoClient as _AsyncDriverClient
 from pymongo.client_options import ClientOptions
+from pymongo.errors import PyMongoError
 from pymongo.synchronous.mongo_client import MongoClient as _DriverClient
 
 from saferetry import _deprecated
@@ -21,7 +22,7 @@ from saferetry._base.deadline import current_deadline, current_poll
 from saferetry._base.objects import module_name_of
 from saferetry._base.secrets import handles_secrets
 from saferetry._base.signatures import with_parameters_of
-from saferetry._base.steps import Steps
+from saferetry._base.steps import Sleep, Steps
 from saferetry._base.thread_context import isolate_new_threads
 from saferetry._base.validation import require
 from saferetry._driver import binding
@@ -34,9 +35,9 @@ from saferetry._driver.log_handlers import isolate_log_handlers
 from saferetry._driver.mocked import refuse_if_mocked
 from saferetry._driver.operation import TRANSACTION_ENDS, WRITE_COMMANDS, Operation
 from saferetry._driver.topology import set_up_mistake
-from saferetry._driver.types import AnyClient
+from saferetry._driver.types import AnyClient, AnySession
 from saferetry._driver.waits import configured_socket_timeout
-from saferetry._retry.client_state import ClientState, live_clients, new_state
+from saferetry._retry.client_state import ClientState, live_clients, new_paced_call, new_state
 from saferetry._retry.compat_hooks import compat_hooks
 from saferetry._retry.deadlines.call_deadline import deadline_for
 from saferetry._retry.deadlines.operation_deadline import run_within_deadline
@@ -145,7 +146,7 @@ class _RetryingClientMixin(ClientHooks):
         if operation.has_explicit_session and not (
             _is_write_outside_transaction(operation) or self._saferetry.settings.disabled
         ):
-            return _as_steps(operation.send_with_backoff)
+            return _send_in_applications_session(operation)
         if (
             self._saferetry.settings.disabled
             or operation.session is None
@@ -157,6 +158,20 @@ class _RetryingClientMixin(ClientHooks):
 
 def _as_steps(send: Callable[[], Any]) -> Steps[Any]:
     return (yield send)
+
+
+def _send_in_applications_session(operation: Operation) -> Steps[Any]:
+    """Leave the retries to the driver. They are paced, unless a transaction may hold locks."""
+    if cast("AnySession", operation.session).in_transaction or operation.name in TRANSACTION_ENDS:
+        return (yield operation.send_with_backoff)
+    pace = new_paced_call(operation.client)
+
+    def pause(wait: Sleep, exc: PyMongoError) -> Steps[None]:
+        return pace.pause(wait, exc, operation.target)
+
+    result = yield partial(operation.send_with_backoff, pause)
+    pace.resume_others()
+    return result
 
 
 def _as_statement(operation: Operation) -> Steps[Any] | None:

@@ -418,6 +418,12 @@ def infrastructure_cause(
     return None
 
 
+def is_error_reply(exc: BaseException) -> bool:
+    """Return whether an error is the server's reply to a command, and not to a login."""
+    code = code_of(exc)
+    return code is not None and code not in AUTHENTICATION_CODES
+
+
 def is_unsupported_by_server(exc: BaseException | None) -> bool:
     """Return whether the server has rejected an operation because it lacks a capability."""
     return any(error.is_unsupported_by_server for error in _server_errors(exc))

@@ -56,7 +56,6 @@ class DriverAttempt(TimeoutBackoff):
     _func: Any
     _is_read: bool
     _retryable: bool
-    _last_error: PyMongoError | None
 
     def __init__(
         self, operation: Operation, observer: CommandObserver, make_safe: ResendGuard
@@ -99,6 +98,7 @@ class DriverAttempt(TimeoutBackoff):
         """Break the reference cycles, which would keep a cursor and its session alive."""
         self._session.observer = None
         self._func = None
+        self.pause = None
         del self._make_safe
         self._last_error = None
 

@@ -8,9 +8,11 @@ driver still decides what is retried, for how long, and which error is raised.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Any
 
 from pymongo.asynchronous import mongo_client as async_client
+from pymongo.errors import PyMongoError
 from pymongo.synchronous import mongo_client as sync_client
 
 from saferetry._base import backoff
@@ -19,13 +21,24 @@ from saferetry._driver.backend import backend_of, is_async
 from saferetry._driver.timeouts import available_time, clients_timeout
 from saferetry._driver.types import AnyClient
 
+# Waits before a retry after this error, for at least as long as the given backoff.
+Pause = Callable[[Sleep, PyMongoError], Steps[None]]
+
 
 class TimeoutBackoff:
-    """Mixin for PyMongo's `_ClientConnectionRetryable`. Its first retry stays immediate."""
+    """Mixin for PyMongo's `_ClientConnectionRetryable`. Its first retry stays immediate.
+
+    Attributes:
+        pause: carries out each backoff, for the creator to set; None to only sleep.
+    """
+
+    pause: Pause | None = None
 
     # The driver's attributes.
     _client: AnyClient
     _attempt_number: int
+    _check_last_error: Callable[..., None]
+    _last_error: PyMongoError | None
     _max_retries: float  # finite without a timeout, and once the driver backs off from overload
 
     def retry_until_timeout(self) -> None:
@@ -44,7 +57,12 @@ class TimeoutBackoff:
 
     def _select_after_backoff(self) -> Steps[Any]:
         wait = backoff.OPERATION.after(self._attempt_number - 1)
-        yield Sleep(min(wait, available_time() / 2))  # the other half belongs to the attempt
+        sleep = Sleep(min(wait, available_time() / 2))  # the other half belongs to the attempt
+        if self.pause is None or self._last_error is None:
+            yield sleep
+        else:
+            yield from self.pause(sleep, self._last_error)
+            self._check_last_error(check_csot=True)  # raises it if the time is up
         return (yield self.select_server)
 
 
@@ -52,8 +70,12 @@ _SyncRetries = type("Retries", (TimeoutBackoff, sync_client._ClientConnectionRet
 _AsyncRetries = type("Retries", (TimeoutBackoff, async_client._ClientConnectionRetryable), {})
 
 
-def send_with_backoff(client: AnyClient, arguments: dict[str, Any]) -> Steps[Any]:
+def send_with_backoff(
+    client: AnyClient, arguments: dict[str, Any], pause: Pause | None
+) -> Steps[Any]:
     """Do what the driver's `_retry_internal` does with these arguments, but with the backoff."""
     retries_class = _AsyncRetries if is_async(client) else _SyncRetries
     with clients_timeout(client):
-        return (yield retries_class(client, **arguments).run)
+        retries = retries_class(client, **arguments)
+        retries.pause = pause
+        return (yield retries.run)

@@ -8,7 +8,7 @@ from weakref import WeakValueDictionary
 
 from saferetry._driver.types import Address, AnyClient
 from saferetry._retry.deadlines.poll_share import PollSettings
-from saferetry._retry.pacing import Pacer
+from saferetry._retry.pacing import PacedCall, Pacer
 from saferetry.settings import Settings, Variables, read_variables
 
 _MIN_SOCKET_TIMEOUTS = 3  # that a command may use up, however short `retry_ms` is
@@ -30,7 +30,7 @@ class ClientState:
         has_authenticated: whether any operation has had a reply, which proves the credentials.
         last_reap: the monotonic time of the latest search for abandoned transactions.
         reaped: by server, the session ids and `txnNumber`s that were killed but are still listed.
-        pacer: spaces the retries of its handlers' rejected statements.
+        pacer: spaces the retries of its calls while many are failing.
         unreleased: the ids of sessions that are still to be killed, with the monotonic time at
             which that becomes pointless.
         next_release: the monotonic time before which that is not tried.
@@ -86,3 +86,8 @@ def new_state(settings: Settings | None) -> ClientState:
 def state_of(client: AnyClient) -> ClientState:
     """Return the state of a saferetry client."""
     return cast("ClientState", client._saferetry)
+
+
+def new_paced_call(client: AnyClient) -> PacedCall:
+    """Return the pauses for a call of a saferetry client that has failed."""
+    return PacedCall(state_of(client).pacer, client)

@@ -1,30 +1,54 @@
-"""Keeps the retries that a server rejects from growing with the number of calls that make them.
+"""Keeps a client's retries from growing with the number of calls that are failing.
 
-A plain write waits for a lock inside the server. A transaction is rejected after milliseconds
-instead, so with a backoff of their own a thousand calls would keep both sides busy.
+A backoff slows down one call, but a thousand calls that each pause for a second still send a
+thousand retries a second. Calls that fail in the same way therefore also wait for each other, and
+together retry at a constant rate. No call fails for that: each gets a last try before its time
+ends, and each that gets through resumes others.
 """
 
 from __future__ import annotations
 
+import math
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
 from weakref import WeakValueDictionary
 
+from pymongo.errors import (
+    ConnectionFailure,
+    NetworkTimeout,
+    ServerSelectionTimeoutError,
+    WaitQueueTimeoutError,
+)
+
 from saferetry._base import backoff, clock
+from saferetry._base.error_codes import classify, code_of
 from saferetry._base.steps import Sleep, Steps, Wakeup
+from saferetry._driver.backend import is_async
+from saferetry._driver.binding import current_transaction
+from saferetry._driver.outside import left_transactions
+from saferetry._driver.timeouts import available_time
+from saferetry._driver.types import AnyClient
 
 _UNPACED_CALLS = 10  # that may back off at a time, each by its own schedule
 _SLICE = 1.0  # seconds after which a wait adapts to the number of calls, or to a cancellation
 _WOKEN_BY_EACH = 2  # so the calls resume at a rate that doubles for as long as they succeed
+_LAST_TRY = 1.0  # seconds of a call's time that are kept for it, or half if it has less than two
+
+# Tries to release a call's locks, and returns whether it has.
+Unlock = Callable[[], Steps[bool]]
+
+_is_beside_transaction: ContextVar[bool] = ContextVar("saferetry_beside_transaction", default=False)
 
 
-class _Waiting(dict[Wakeup, None]):
-    """The waits in one namespace, oldest first. Only they keep it alive."""
+class _Waiting(dict[Wakeup, bool]):
+    """The waits in one scope, oldest first, and whether each is urgent. Only they keep it alive."""
 
 
 class Pacer:
-    """A client's calls that back off, by namespace. Thread-safe.
+    """A client's calls that back off, by the scope of their failure. Thread-safe.
 
     Each waits in proportion to their number, so that together they retry at a constant rate. The
     first that gets through ends the wait of the next ones.
@@ -32,38 +56,151 @@ class Pacer:
 
     def __init__(self) -> None:
         # Also by process ID, because a forked process lacks its parent's calls.
-        self._waiting = WeakValueDictionary[tuple[int, str], _Waiting]()
+        self._waiting = WeakValueDictionary[tuple[int, Hashable], _Waiting]()
 
     def back_off(
-        self, namespace: str, own_wait: Sleep, remaining: Callable[[], float], *, is_async: bool
+        self,
+        scope: Hashable,
+        own_wait: Sleep,
+        remaining: Callable[[], float],
+        *,
+        is_async: bool,
+        is_urgent: bool = False,
+        unlock: Unlock | None = None,
     ) -> Steps[None]:
-        """Wait after a rejection.
+        """Wait after a failure.
 
         Args:
-            namespace: where the statement was rejected.
+            scope: is equal for the calls that wait for each other.
             own_wait: the backoff of a call that is nearly alone, and the shortest wait.
-            remaining: returns the seconds for which the call may still be retried.
+            remaining: returns the seconds for which the call may still wait for others.
             is_async: whether the caller is a task.
+            is_urgent: whether it is to be resumed before the others.
+            unlock: is called before a wait for others, which takes place only if it succeeds.
         """
-        waiting = self._waiting.setdefault((os.getpid(), namespace), _Waiting())
+        waiting = self._waiting.setdefault((os.getpid(), scope), _Waiting())
         wakeup = Wakeup()
         started = clock.monotonic()
         seconds_for_each = backoff.PACED_CALL.after()
         try:
-            waiting[wakeup] = None
+            waiting[wakeup] = is_urgent
             yield own_wait
             while not wakeup.is_set and (excess := len(waiting) - _UNPACED_CALLS) > 0:
                 seconds = min(started + excess * seconds_for_each - clock.monotonic(), remaining())
                 if seconds <= 0:
                     break
-                yield partial(wakeup.wait_async if is_async else wakeup.wait, min(seconds, _SLICE))
+                if unlock is None:
+                    wait = wakeup.wait_async if is_async else wakeup.wait
+                    yield partial(wait, min(seconds, _SLICE))
+                elif (yield from unlock()):
+                    unlock = None
+                else:
+                    break
         finally:
             waiting.pop(wakeup, None)
 
-    def resume_next(self, namespace: str) -> None:
-        """End the oldest waits, because a statement that was retried there is done."""
-        waiting = self._waiting.get((os.getpid(), namespace), _Waiting())
-        # Without the GIL, only `copy` is atomic for a subclass of dict.
-        for wakeup in list(waiting.copy())[:_WOKEN_BY_EACH]:
+    def resume_next(self, scope: Hashable) -> None:
+        """End the urgent or else the oldest waits, because a call that failed like them is done."""
+        waiting = self._waiting.get((os.getpid(), scope), _Waiting())
+        is_urgent = waiting.copy()  # without the GIL, only `copy` is atomic for a subclass of dict
+        for wakeup in sorted(is_urgent, key=is_urgent.__getitem__, reverse=True)[:_WOKEN_BY_EACH]:
             waiting.pop(wakeup, None)
             wakeup.set()
+
+
+class PacedCall:
+    """The pauses between the tries of one operation, statement, commit or handler.
+
+    Args:
+        pacer: that of the client.
+        client: the client that sends the tries.
+    """
+
+    _scope: Hashable = None  # of the latest failure
+    _reserve: float | None = None  # the seconds that are kept for the last try
+
+    def __init__(self, pacer: Pacer, client: AnyClient) -> None:
+        self._pacer = pacer
+        self._is_async = is_async(client)
+
+    def pause(
+        self,
+        own_wait: Sleep,
+        exc: BaseException,
+        namespace: str,
+        budget: Callable[[], float] = lambda: math.inf,
+        *,
+        may_wait: bool = True,
+        unlock: Unlock | None = None,
+    ) -> Steps[None]:
+        """Wait before a retry, and for longer if many calls are failing in the same way.
+
+        Args:
+            own_wait: the backoff of a call that is nearly alone, and the shortest wait.
+            exc: the error of the latest try.
+            namespace: where it occurred.
+            budget: returns the seconds for which the call may still be retried. The deadline and
+                `pymongo.timeout` apply as well.
+            may_wait: whether the call may wait for others. It must not before its first retry,
+                which shows whether its failure was a single one, or while it may hold locks.
+            unlock: for a call that may hold locks, but can release them.
+        """
+        self._scope = _scope_of(exc, namespace)
+        # A call that has only waited for a server or a connection has caused no load.
+        has_caused_load = not isinstance(exc, ServerSelectionTimeoutError | WaitQueueTimeoutError)
+        if not (may_wait and has_caused_load) or _is_in_handlers_transaction():
+            yield own_wait
+            return
+
+        def remaining() -> float:
+            return min(budget(), available_time())
+
+        if self._reserve is None:
+            self._reserve = min(_LAST_TRY, remaining() / 2)
+        # After its last try, a call waits for its end, but is the first to learn of a recovery.
+        has_had_last_try = remaining() <= self._reserve
+        reserve = 0.0 if has_had_last_try else self._reserve
+        yield from self._pacer.back_off(
+            self._scope,
+            own_wait,
+            lambda: remaining() - reserve,
+            is_async=self._is_async,
+            is_urgent=has_had_last_try,
+            unlock=unlock,
+        )
+
+    def resume_others(self) -> None:
+        """Let calls that failed like this one retry, because it has got past that failure.
+
+        That includes another error which ends the call, but not the end of its time.
+        """
+        scope, self._scope = self._scope, None
+        if scope is not None:
+            self._pacer.resume_next(scope)
+
+
+def _scope_of(exc: BaseException, namespace: str) -> Hashable:
+    """Return what is equal for the failures that probably have one cause.
+
+    A connection that is refused or closed, or a server that is not the primary, concerns the whole
+    client. Any other error may concern one collection, or one of its shards.
+    """
+    concerns_client = isinstance(exc, ConnectionFailure) and not isinstance(exc, NetworkTimeout)
+    return classify(exc), code_of(exc), "" if concerns_client else namespace
+
+
+@contextmanager
+def beside_transaction() -> Iterator[None]:
+    """Mark operations that a handler's transaction waits for, although its context is hidden."""
+    token = _is_beside_transaction.set(True)
+    try:
+        yield
+    finally:
+        _is_beside_transaction.reset(token)
+
+
+def _is_in_handlers_transaction() -> bool:
+    """Return whether a handler, whose transaction may hold locks, waits for the running code."""
+    transactions = (current_transaction.get(), *left_transactions.get())
+    is_open = any(each is not None and not each.has_ended for each in transactions)
+    return is_open or _is_beside_transaction.get()

@@ -58,7 +58,8 @@ class SessionCleanup:
         return could_not_abort or not self._can_commit()
 
     @property
-    def _is_clean(self) -> bool:
+    def is_clean(self) -> bool:
+        """Whether the session is known to have nothing open, and so to hold no locks."""
         return self._opened_at is None and not self._may_have_older_transaction
 
     def on_command(self, name: str, connection: Connection) -> None:
@@ -114,6 +115,17 @@ class SessionCleanup:
         """Try to abort the transaction, and return whether all its participants still had it."""
         return self._opened_at is not None and (yield from self._try_to_abort())
 
+    def unlock(self) -> Steps[bool]:
+        """Try to end the transaction unless it has committed, and return whether that has worked.
+
+        No abort may follow a commit, so this kills the session. A further commit then finds out
+        whether an earlier one took effect.
+        """
+        with suppress(PyMongoError), independent_timeout(_RESTART_TIMEOUT, at_least=0.5):
+            yield from self._kill()
+            return True
+        return False
+
     def disown(self) -> None:
         """Let this process reap whatever the session has left open."""
         reaper.stop_sparing(self)
@@ -124,7 +136,7 @@ class SessionCleanup:
         What cannot be ended now is killed at the client's next contact with a server.
         """
         self._retire_if_reapable()
-        if self._is_clean and not self._session.in_transaction:
+        if self.is_clean and not self._session.in_transaction:
             self._leave_rest_for_later()
             yield self._session.end_session
             return
@@ -157,14 +169,14 @@ class SessionCleanup:
 
     def _leave_rest_for_later(self) -> None:
         session = self._session
-        if (self._busy_mongos or not self._is_clean) and not session.has_ended:
+        if (self._busy_mongos or not self.is_clean) and not session.has_ended:
             mark_dirty(session)
             kill_later(session.client, session.session_id["id"])
 
     def _end_on_server(self) -> Steps[None]:
         if self._opened_at is not None:
             yield from self._try_to_abort()
-        if not self._is_clean:
+        if not self.is_clean:
             yield from self._kill()
             self._opened_at = None
             self._may_have_older_transaction = False

@@ -25,6 +25,7 @@ from saferetry._base.error_codes import (
     classify,
     code_of,
     error_name,
+    is_error_reply,
 )
 from saferetry._base.steps import Steps, current_caller
 from saferetry._driver.backend import is_async
@@ -39,8 +40,9 @@ from saferetry._driver.topology import may_be_sharded
 from saferetry._driver.types import AnySession, Command, Document
 from saferetry._driver.waits import configured_socket_timeout
 from saferetry._retry import reaper
-from saferetry._retry.client_state import state_of
+from saferetry._retry.client_state import new_paced_call
 from saferetry._retry.deadlines.max_time import TimeLimit, has_single_reply
+from saferetry._retry.pacing import PacedCall
 from saferetry._retry.reaper import TransactionTag
 from saferetry._retry.retry_log import CallLabel
 from saferetry._transaction.base import HANDLER_HAS_ENDED
@@ -106,6 +108,11 @@ class StatementSender(CommandObserver):
     def _polling(self) -> PollingWatch:
         return PollingWatch(self._label, self._log)
 
+    @cached_property
+    def pace(self) -> PacedCall:
+        """The pauses of its statements and its commit."""
+        return new_paced_call(self._session.client)
+
     def send(self, operation: Operation) -> Steps[Any]:
         """Send a statement and return its result, retrying transient errors within the budget."""
         self._budget.end_own_time()
@@ -165,9 +172,9 @@ class StatementSender(CommandObserver):
                 return result
 
     def resume_paced_calls(self, attempts: int) -> None:
-        """Let other calls retry, because a command has ended after this many attempts."""
-        if attempts > 1:
-            state_of(self._session.client).pacer.resume_next(self._budget.log.namespace)
+        """Let other calls retry, if a command has ended in time after this many attempts."""
+        if attempts > 1 and self._budget.remaining:
+            self.pace.resume_others()
 
     def _with_longer_wait(self, steps: Steps[Any]) -> Steps[Any]:
         """Run steps with a longer socket wait, and so with a higher `maxTimeMS`."""
@@ -282,16 +289,18 @@ class StatementSender(CommandObserver):
         else:
             yield from self.reap_if_blocked(started)
             wait = bounded_sleep(backoff.TRANSACTION.after(attempt))
-        # One rejection may only mean that the transaction was lost. After a network error it may
-        # still hold locks, and the wait for a server or a reply sets the pace.
         budget = self._budget
-        if attempt == 1 or not isinstance(exc, OperationFailure):
-            yield wait
-            return
-        client = self._session.client
-        yield from state_of(client).pacer.back_off(
-            budget.log.namespace, wait, lambda: budget.remaining, is_async=is_async(client)
+        # The server aborts a transaction when it rejects a statement, but not for a network error.
+        is_unlocked = self._cleanup.is_clean or is_error_reply(exc)
+        keeps_others_waiting = budget.contention.has_turn or not is_unlocked
+        may_wait = attempt > 1 and not (keeps_others_waiting or isinstance(exc, NetworkTimeout))
+        yield from self.pace.pause(
+            wait, exc, budget.log.namespace, lambda: budget.remaining, may_wait=may_wait
         )
+
+    def unlock(self) -> Steps[bool]:
+        """Try to release the locks while the commit's outcome is unknown; see `SessionCleanup`."""
+        return self._cleanup.unlock()
 
     def _documents_behind(self, exc: BaseException) -> Documents:
         """Return the documents of the write that has met a conflict; none for any other error."""

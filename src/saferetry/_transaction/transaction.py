@@ -37,10 +37,12 @@ from saferetry._driver.encryption import KeyCaches
 from saferetry._driver.operation import TRANSACTION_ENDS, Operation
 from saferetry._driver.outside import changes_only_documents, targets_of
 from saferetry._driver.session import mark_dirty, new_session
+from saferetry._driver.timeout_retries import Pause
 from saferetry._driver.timeouts import independent_timeout
 from saferetry._driver.topology import UPGRADE_REMEDY, may_be_sharded, writes_to_server_before_4_4
 from saferetry._driver.types import AnyClient, AnySession
 from saferetry._retry.compat_hooks import compat_hooks
+from saferetry._retry.pacing import beside_transaction
 from saferetry._retry.retry_log import CallLabel
 from saferetry._retry.unreleased import kill_unreleased
 from saferetry._transaction.base import Transaction
@@ -105,6 +107,7 @@ class ServerTransaction(Transaction, StatementExecutor):
         self._stray_tasks = StrayTasks(label)
         # A write that is merely slow must get through in a rerun, although it looks blocked.
         self._outside_allowance = 2 * budget.history.made_way_after
+        self._pause_commit: Pause | None = None
         self._deferred: set[Operation] = set()  # waiting for an inner transaction to end
         self._process_id = os.getpid()
         self._enclosing = current_transaction.get()  # of a handler on another cluster
@@ -149,6 +152,7 @@ class ServerTransaction(Transaction, StatementExecutor):
                 self.lifecycle.doom(None, retry=True)
             self.lifecycle.begin_commit()
         committer = TransactionCommitter(self.session, self._sender, self._log, self.budget)
+        self._pause_commit = committer.pause
         try:
             yield from committer.commit()
         finally:  # also if the outcome is unknown
@@ -363,7 +367,8 @@ class ServerTransaction(Transaction, StatementExecutor):
     def execute(self, operation: Operation) -> Steps[Any]:
         """Run an operation as a statement, after those that other threads or tasks began first."""
         if operation.name in TRANSACTION_ENDS or operation.is_part_of_bulk:
-            return (yield operation.send_with_backoff)
+            pause = self._pause_commit if operation.name == "commitTransaction" else None
+            return (yield partial(operation.send_with_backoff, pause))
         if self.lifecycle.state in _CLOSED_TO_STATEMENTS or self.is_rolled_back_here:
             return (yield from self._execute_late(operation))
         if not operation.is_read:
@@ -457,7 +462,9 @@ class ServerTransaction(Transaction, StatementExecutor):
         if self._client.options.load_balanced:
             return  # the lookup would need a second connection while one is pinned
         look_up = self._is_completed_elsewhere
-        if look_up is not None and (yield from look_up()):
+        with beside_transaction():
+            is_completed = look_up is not None and (yield from look_up())
+        if is_completed:
             self.lifecycle.doom(None, retry=True)
             self.lifecycle.interrupt_if_doomed()
 

@@ -6,6 +6,7 @@ from saferetry._base import clock
 from saferetry._base.deadline import MAX_TIME_RATIO, current_deadline
 from saferetry._base.steps import Steps
 from saferetry._driver.attempt import DriverAttempt
+from saferetry._driver.bulk import Bulk
 from saferetry._driver.connection import Connection
 from saferetry._driver.operation import Operation
 from saferetry._driver.timeouts import available_time, remaining_timeout
@@ -73,6 +74,10 @@ class OperationBudget:
             self.allow_for_timeouts()
         self._last_sent = now
 
+    def on_pause(self, seconds: float) -> None:
+        """Keep `on_resend` from taking a long pause for a timeout."""
+        self._last_sent += seconds
+
     def _budget_once_sent(self) -> float:
         """Give a retryable write all its time, because giving up leaves its outcome unknown.
 
@@ -110,7 +115,9 @@ class OperationBudget:
         self.limit.begin(command)
         operation = self._operation
         if may_stop and self._seconds and may_be_limited(command, operation, is_resend=is_resend):
-            self.limit.inject(command, at_least=self._least_time_for(command, connection))
+            bulk = operation.bulk
+            at_least = 0.0 if bulk is None else self._least_time_for(command, bulk, connection)
+            self.limit.inject(command, at_least=at_least)
 
     def limit_probe(self, command: Command, *, may_stop: bool) -> None:
         """Limit a command that prepares a resend like that resend; see `limit_command`."""
@@ -118,11 +125,10 @@ class OperationBudget:
         if may_stop and self._seconds and may_be_limited(command, self._operation, is_resend=True):
             self.limit.inject(command)
 
-    def _least_time_for(self, command: Command, connection: Connection) -> float:
+    def _least_time_for(self, command: Command, bulk: Bulk, connection: Connection) -> float:
         """Return the seconds until the call gives up, if the command must not be stopped sooner."""
-        bulk = self._operation.bulk
         is_checked = self._attempt.executions > 1
-        if bulk is None or not needs_whole_budget(command, bulk, connection, is_checked=is_checked):
+        if not needs_whole_budget(command, bulk, connection, is_checked=is_checked):
             return 0.0
         return self.seconds_after_timeout - (self._last_sent - self._first_sent)
 

@@ -1,0 +1,178 @@
+"""A handler's retries are paced like any other, but never while it may hold locks."""
+
+from contextlib import ExitStack
+
+import pymongo
+import pytest
+from pymongo.errors import PyMongoError
+
+import saferetry
+from saferetry._transaction.cleanup import SessionCleanup
+from tests.support import PATIENCE
+from tests.support.clock import shorten_backoff
+from tests.support.crowd import CALLS, REJECTED, crowd
+from tests.support.driving import done
+
+__all__ = ["crowd"]
+
+INCREMENT = {"$inc": {"n": 1}}
+LOCK_TIMEOUT = 24
+NOT_WRITABLE_PRIMARY = 10107
+NOT_REPLICATED = {
+    "writeConcernError": {"code": 262, "errmsg": "operation exceeded time limit"},
+    "errorLabels": ["RetryableWriteError"],
+}
+
+
+async def incrementing(service):
+    """Return a function that calls a handler, which has already made its first call."""
+    service.plain_db.c.insert_many([{"_id": number, "n": 0} for number in range(CALLS)])
+
+    @service.once()
+    async def handle(key):
+        await done(service.db.c.update_one({"_id": key}, INCREMENT))
+
+    async def call(number):
+        await done(handle(number))
+
+    await call(-1)
+    return call
+
+
+@pytest.fixture
+def short_waits(crowd, monkeypatch):
+    """Let a call that is wrongly paced go on, so that the test fails by its assertion."""
+    shorten_backoff(monkeypatch, 0.5, "PACED_CALL")
+
+
+@pytest.fixture
+def failed_kills(monkeypatch):
+    """Keep every session from being killed, and return the list of those that should have been."""
+    kills = []
+
+    def fail(cleanup):
+        kills.append(cleanup)
+        raise PyMongoError
+
+    monkeypatch.setattr(SessionCleanup, "_kill", fail)
+    return kills
+
+
+async def test_statements_wait_if_the_server_is_not_the_primary(service, crowd):
+    call = await incrementing(service)
+
+    async def direct():
+        try:
+            await service.wait_until(
+                lambda: len(crowd.waits) >= CALLS or service.log.sends("update") > 2 * CALLS
+            )
+            assert service.log.sends("update") <= 2 * CALLS  # some tries end with the pool
+        finally:
+            end_fault()
+
+    service.log.clear()
+    with crowd.failing("update", errorCode=NOT_WRITABLE_PRIMARY) as end_fault:
+        await crowd.run(call, direct)
+    assert service.stored("n") == [1] * CALLS
+
+
+@pytest.mark.parametrize(
+    "fault", [REJECTED, {"errorCode": LOCK_TIMEOUT}], ids=["client", "handler"]
+)
+async def test_lookups_of_the_record_wait_whoever_retries_them(service, crowd, fault):
+    await crowd.run_until_paced(await incrementing(service), "find", tries=2, **fault)
+    assert service.stored("n") == [1] * CALLS
+
+
+@pytest.mark.usefixtures("replay_disabled")
+async def test_reruns_wait(service, crowd):
+    call = await incrementing(service)
+    await crowd.run_until_paced(call, "insert", tries=2, errorCode=LOCK_TIMEOUT)
+    assert service.stored("n") == [1] * CALLS
+
+
+@pytest.mark.parametrize("fault", [REJECTED, NOT_REPLICATED], ids=["open", "committed"])
+@pytest.mark.parametrize(("options", "tries"), [({}, 4), ({"timeoutMS": 600_000}, 3)])
+async def test_commits_wait_without_their_locks(service, crowd, fault, options, tries):
+    service.connect(**options)
+    call = await incrementing(service)
+
+    async def direct():
+        try:
+            await crowd.expect_tries("commitTransaction", tries)
+            with pymongo.timeout(PATIENCE / 4):  # it would wait for an open transaction
+                service.plain_db.c.update_many({}, {"$set": {"other": True}})
+        finally:
+            end_fault()
+
+    service.log.clear()
+    with crowd.failing("commitTransaction", **fault) as end_fault:
+        await crowd.run(call, direct)
+    assert service.stored("n") == [1] * CALLS
+    assert service.runs == 1 + CALLS
+
+
+@pytest.mark.usefixtures("short_waits")
+async def test_commit_that_cannot_release_its_locks_tries_that_once(service, crowd, failed_kills):
+    call = await incrementing(service)
+    with crowd.failing("commitTransaction", times=10, **REJECTED):
+        await call(0)
+    assert len(failed_kills) == 1
+    assert not crowd.waits
+
+
+@pytest.mark.usefixtures("short_waits", "failed_kills")
+@pytest.mark.parametrize("command", ["insert", "commitTransaction"])
+async def test_call_with_an_open_transaction_does_not_wait(service, crowd, command):
+    call = await incrementing(service)
+    with crowd.failing(command, times=8, closeConnection=True):
+        await call(0)
+    assert not crowd.waits
+    assert sum(service.stored("n")) == 1
+
+
+@pytest.mark.usefixtures("short_waits")
+async def test_write_outside_an_open_transaction_does_not_wait(service, crowd):
+    @service.once()
+    async def handle(key):
+        await service.insert(key)
+        with saferetry.outside_transaction():
+            await done(service.db.audit.update_one({}, INCREMENT, upsert=True))
+
+    with crowd.failing("update", times=6, **REJECTED):
+        await done(handle("key"))
+    assert not crowd.waits
+    assert service.stored("n", "audit") == [1]
+
+
+@pytest.mark.usefixtures("short_waits")
+async def test_lookup_after_a_slow_statement_does_not_wait(service, crowd, monkeypatch):
+    monkeypatch.setattr("saferetry._transaction.transaction._SLOW_STATEMENT", 0)
+
+    @service.once()
+    async def handle(key):
+        with saferetry.outside_transaction():
+            fault = {"namespace": service.records.full_name, **REJECTED}
+            stack.enter_context(crowd.failing("find", times=6, **fault))
+        await service.insert(key)
+
+    with ExitStack() as stack:
+        await done(handle("key"))
+    assert service.log.sends("find") == 1 + 7
+    assert not crowd.waits
+
+
+@pytest.mark.usefixtures("short_waits")
+async def test_call_that_has_its_turn_at_a_document_does_not_wait(service, crowd):
+    call = await incrementing(service)
+    service.log.clear()
+
+    async def direct():
+        await service.wait_until(lambda: service.log.sends("update") > 1)
+        with crowd.failing("update", errorCode=LOCK_TIMEOUT):
+            sends = service.log.sends("update")
+            await service.wait_until(lambda: service.log.sends("update") > sends + 3)
+            assert not crowd.waits
+
+    with crowd.failing("update", errorCode=112):  # a write conflict
+        await crowd.run(call, direct, calls=1)
