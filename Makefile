@@ -429,6 +429,7 @@ bench: $(VENV)/.dev
 	$(BIN)/python -m benchmarks.scaling
 	$(BIN)/python -m benchmarks.outages
 	$(BIN)/python -m benchmarks.outages --threads 300
+	$(BIN)/python -m benchmarks.outages --rate 20
 	$(BIN)/python -m benchmarks.contention
 	$(BIN)/python -m benchmarks.queues
 	$(BIN)/python -m benchmarks.queues --nodes 3

@@ -1,4 +1,4 @@
-"""Measure the load that many concurrent calls put on a server during an outage and after it.
+"""Many concurrent calls, which a fault catches all at once.
 
 Each call makes two inserts and waits between them until the fault has begun, so that the fault
 catches every call halfway. Commands are counted from then on. Without a fault a call would send
@@ -23,51 +23,18 @@ from typing import Any
 from uuid import uuid4
 
 import pymongo
-from pymongo import monitoring
 
 import saferetry
+from benchmarks.outages.load import DECORATED, PLAIN, VARIANTS, Load
 from saferetry._base import log_limit
 from saferetry._demo.mongod import Mongod
 from tests.support.driving import done
 from tests.support.failpoints import fail_command
 
-PLAIN, IMPORT_ONLY, DECORATED = VARIANTS = ("PyMongo", "import only", "@app.once")
+SECONDS = 2.0
 SOCKET_TIMEOUT_MS = 1_000
 SMALL_POOL = 10
 RAMP = 5  # calls that make their first insert at a time, so that no pool is exhausted yet
-
-
-class Load(monitoring.CommandListener, monitoring.ConnectionPoolListener, logging.Handler):
-    """Counts a client's commands and new connections, and saferetry's warnings."""
-
-    def __init__(self) -> None:
-        logging.Handler.__init__(self, logging.WARNING)
-        self._seen: list[str] = []
-
-    def take(self) -> Counter[str]:
-        """Return the counts since the last call."""
-        seen, self._seen = self._seen, []
-        return Counter(seen)
-
-    def started(self, event: monitoring.CommandStartedEvent) -> None:
-        name = event.command_name
-        if event.command.get("readConcern", {}).get("level") == "linearizable":
-            name = "linearizable"
-        if name != "ping":  # only the fault sends it
-            self._seen += ["commands", "$currentOp" if name == "aggregate" else name]
-
-    def connection_created(self, _event: object) -> None:
-        self._seen.append("connections")
-
-    def emit(self, _record: logging.LogRecord) -> None:
-        self._seen.append("warnings")
-
-    def _ignore(self, _event: object) -> None:
-        pass
-
-    succeeded = failed = pool_created = pool_ready = pool_cleared = pool_closed = _ignore
-    connection_ready = connection_closed = connection_checked_in = _ignore
-    connection_check_out_started = connection_check_out_failed = connection_checked_out = _ignore
 
 
 class Calls:
@@ -258,25 +225,11 @@ async def measure(
     )
 
 
-async def print_rows(server: Mongod, options: argparse.Namespace) -> None:
+async def print_rows(options: argparse.Namespace) -> None:
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(SMALL_POOL))
     print(HEADER)
-    for name in options.scenario or SCENARIOS:
-        for variant in options.variant or VARIANTS:
-            row = await measure(server, SCENARIOS[name], variant, options)
-            print(f"{name:14}{variant:12}{row}", flush=True)
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.outages", description=__doc__)
-    parser.add_argument("--tasks", type=int, default=1_000, help="concurrent calls")
-    parser.add_argument("--threads", type=int, default=0, help="as many threads, and no tasks")
-    parser.add_argument("--seconds", type=float, default=2.0, help="the length of each fault")
-    parser.add_argument("--scenario", action="append", choices=SCENARIOS, help="default: all")
-    parser.add_argument("--variant", action="append", choices=VARIANTS, help="default: all")
     with Mongod() as server:
-        asyncio.run(print_rows(server, parser.parse_args()))
-
-
-if __name__ == "__main__":
-    main()
+        for name in options.scenario or SCENARIOS:
+            for variant in options.variant or VARIANTS:
+                row = await measure(server, SCENARIOS[name], variant, options)
+                print(f"{name:14}{variant:12}{row}", flush=True)
