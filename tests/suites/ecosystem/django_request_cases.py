@@ -1,9 +1,8 @@
 """Handlers that take Django's request. `test_django_requests.py` gives them to Django's runner."""
 
 import contextvars
-import threading
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import pydantic
 from django.contrib import auth, messages
@@ -33,7 +32,6 @@ class Purse:
 @dataclass
 class Meter:
     calls: int = 0
-    lock: object = field(default_factory=threading.Lock)
 
 
 def as_another_caller(function, **arguments):
@@ -242,13 +240,14 @@ class RequestTests(SimpleTestCase):
         @self.handler
         def charge(request, form):
             customer = form.save(commit=False)
-            customer.wallet.cents -= 30
-            customer.balance = customer.wallet.cents
+            wallet = customer.balance
+            wallet.cents -= 30
+            customer.balance = wallet.cents
             customer.save()
             self.meet_one_conflict()
 
         def view(request):
-            request.user.wallet = wallet  # where a custom field keeps its value
+            request.user.balance = wallet  # as a custom field would load it
             form_class = modelform_factory(Customer, fields=["name"])
             charge(request, form_class({"name": "alicia"}, instance=request.user))
 
@@ -262,7 +261,7 @@ class RequestTests(SimpleTestCase):
     def test_a_users_dataclass_is_reset(self):
         self.check_custom_field_is_charged_once(Purse())
 
-    def test_a_service_that_the_user_refers_to_keeps_other_threads_changes(self):
+    def test_a_shared_dataclass_that_the_user_refers_to_keeps_other_threads_changes(self):
         meter = Meter()
 
         @self.handler
