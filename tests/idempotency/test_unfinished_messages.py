@@ -4,7 +4,7 @@ import logging
 from types import SimpleNamespace
 
 import pytest
-from pymongo.errors import OperationFailure
+from pymongo.errors import OperationFailure, PyMongoError
 
 from saferetry.testing import make_message
 from tests.support import fail_command
@@ -122,3 +122,17 @@ async def test_only_a_batch_that_times_out_is_told_to_poll_fewer_messages(
         await done(handle([message(offset) for offset in range(size)]))
     remedy = "Poll fewer messages, or raise SAFERETRY_HANDLER_RETRY_MS"
     assert (remedy in "".join(caught.value.__notes__)) == is_too_slow
+
+
+async def test_batch_that_times_out_at_its_deadline_is_not_told_to_raise_the_budget(service):
+    @service.once(None, timeout=2)
+    async def handle(batch):
+        await done(service.db.c.insert_many([{} for _ in batch]))
+
+    admin = service.plain_db.client
+    with (
+        fail_command(admin, app_name=service.app.name, commands=["insert"], errorCode=50),
+        pytest.raises(PyMongoError) as caught,
+    ):
+        await done(handle([message(offset) for offset in range(2)]))
+    assert "Poll fewer messages, or extend the deadline" in "".join(caught.value.__notes__)
