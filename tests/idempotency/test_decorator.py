@@ -5,6 +5,7 @@ import inspect
 import pickle
 import threading
 from collections.abc import Callable
+from operator import itemgetter
 from typing import Any
 
 import pytest
@@ -226,7 +227,7 @@ async def test_decorator_without_parentheses_shares_the_records_of_one_with_them
     assert len(service.stored()) == 1
 
 
-@pytest.mark.parametrize("key", ["order", ("shop", "order"), lambda order: order])
+@pytest.mark.parametrize("key", ["order", ("shop", "order"), lambda order: order, itemgetter("id")])
 def test_key_without_its_keyword_is_refused(key):
     with pytest.raises(ConfigurationError, match=r"write @app\.once\(key=\.\.\.\)"):
         App(random_name("app")).once(key)
