@@ -202,6 +202,28 @@ def test_an_update_that_stores_its_marker_is_applied_once(store):
     assert store.values() == [1, 1, 1]
 
 
+@follows("Filter only by fields that the update leaves alone")
+def test_an_upsert_that_still_matches_its_result_inserts_once(store):
+    write = update(lambda: {"$set": {"state": "paid"}}, lambda: {"order": 7}, upsert=True)
+    assert outcome_of_loop(store, write) == "Sent, and harmless"
+    assert store.direct.count_documents({"order": 7}) == 1
+
+
+@follows("Select the element by its ID")
+def test_a_positional_update_of_a_chosen_element_takes_no_second_one(store):
+    lines = [{"id": number, "paid": False} for number in range(2)]
+    store.direct.update_many({}, {"$set": {"lines": lines}})
+    write = update(lambda: {"$set": {"lines.$.paid": True}}, lambda: {"lines.id": 0})
+    assert outcome_of_loop(store, write) == "Sent, and harmless"
+
+
+@follows("Filter by the state before the change")
+def test_a_pipeline_that_leaves_its_filter_copies_the_old_value_once(store):
+    write = update(lambda: [{"$set": {"was": "$state", "state": "paid"}}], lambda: {"state": "new"})
+    assert outcome_of_loop(store, write) == "Sent, and harmless"
+    assert store.values("was") == ["new"] * 3
+
+
 @follows("Use a handler")
 def test_a_handler_applies_a_pipeline_once(store, database_name):
     orders = store.orders()
