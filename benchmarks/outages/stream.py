@@ -77,6 +77,10 @@ class Scenario:
 
 
 REJECTION = {"errorCode": EXCEEDED_TIME_LIMIT, "errorLabels": ["RetryableWriteError"]}
+NOT_REPLICATED = {
+    "writeConcernError": {"code": EXCEEDED_TIME_LIMIT, "errmsg": "operation exceeded time limit"},
+    "errorLabels": ["RetryableWriteError"],
+}
 OVERLOAD = {
     "errorCode": INGRESS_REQUEST_RATE_LIMIT_EXCEEDED,
     "errorLabels": ["SystemOverloadedError", "RetryableError"],
@@ -87,7 +91,8 @@ SCENARIOS = {
     "secondary": Scenario(stepped_down, {"directConnection": True}),
     "rejected": Scenario(failing("update", **REJECTION)),
     "timeoutMS": Scenario(failing("update", **REJECTION), {"timeoutMS": 20_000}),
-    "commit": Scenario(failing("commitTransaction", **REJECTION)),
+    "commit": Scenario(failing("commitTransaction", **NOT_REPLICATED)),
+    "open-commit": Scenario(failing("commitTransaction", **REJECTION)),
     "no-primary": Scenario(stepped_down),
     "closed": Scenario(failing("update", closeConnection=True)),
     "overload": Scenario(failing("update", **OVERLOAD)),

@@ -1,14 +1,13 @@
 """A handler's retries are paced like any other, but never while it may hold locks."""
 
 from contextlib import ExitStack
+from unittest import mock
 
-import pymongo
 import pytest
 from pymongo.errors import PyMongoError
 
 import saferetry
 from saferetry._transaction.cleanup import SessionCleanup
-from tests.support import PATIENCE
 from tests.support.clock import shorten_backoff
 from tests.support.crowd import CALLS, REJECTED, crowd
 from tests.support.driving import done
@@ -47,15 +46,8 @@ def short_waits(crowd, monkeypatch):
 
 @pytest.fixture
 def failed_kills(monkeypatch):
-    """Keep every session from being killed, and return the list of those that should have been."""
-    kills = []
-
-    def fail(cleanup):
-        kills.append(cleanup)
-        raise PyMongoError
-
-    monkeypatch.setattr(SessionCleanup, "_kill", fail)
-    return kills
+    """Keep every session from being killed, so that its transaction stays open."""
+    monkeypatch.setattr(SessionCleanup, "_kill", mock.Mock(side_effect=PyMongoError))
 
 
 async def test_statements_wait_if_the_server_is_not_the_primary(service, crowd):
@@ -91,34 +83,25 @@ async def test_reruns_wait(service, crowd):
     assert service.stored("n") == [1] * CALLS
 
 
-@pytest.mark.parametrize("fault", [REJECTED, NOT_REPLICATED], ids=["open", "committed"])
 @pytest.mark.parametrize(("options", "tries"), [({}, 4), ({"timeoutMS": 600_000}, 3)])
-async def test_commits_wait_without_their_locks(service, crowd, fault, options, tries):
+async def test_commits_wait_once_they_lack_only_replication(service, crowd, options, tries):
     service.connect(**options)
     call = await incrementing(service)
-
-    async def direct():
-        try:
-            await crowd.expect_tries("commitTransaction", tries)
-            with pymongo.timeout(PATIENCE / 4):  # it would wait for an open transaction
-                service.plain_db.c.update_many({}, {"$set": {"other": True}})
-        finally:
-            end_fault()
-
-    service.log.clear()
-    with crowd.failing("commitTransaction", **fault) as end_fault:
-        await crowd.run(call, direct)
+    await crowd.run_until_paced(call, "commitTransaction", tries, **NOT_REPLICATED)
     assert service.stored("n") == [1] * CALLS
     assert service.runs == 1 + CALLS
 
 
 @pytest.mark.usefixtures("short_waits")
-async def test_commit_that_cannot_release_its_locks_tries_that_once(service, crowd, failed_kills):
+@pytest.mark.parametrize("options", [{}, {"timeoutMS": 600_000}])
+async def test_rejected_commit_keeps_its_transaction_and_does_not_wait(service, crowd, options):
+    service.connect(**options)
     call = await incrementing(service)
+    service.log.clear()
     with crowd.failing("commitTransaction", times=10, **REJECTED):
         await call(0)
-    assert len(failed_kills) == 1
     assert not crowd.waits
+    assert service.log.sends("update") == 1
 
 
 @pytest.mark.usefixtures("short_waits", "failed_kills")

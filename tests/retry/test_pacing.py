@@ -312,3 +312,23 @@ def test_call_that_has_had_its_last_try_is_resumed_first():
     pacer.resume_next("shop.c")
     assert next(calls[-1], None) is None
     assert next(calls[-2], None) is not None
+
+
+def waiting_calls(pacer, error, count):
+    """Return calls that have begun to pause. Their next step is None once they are resumed."""
+    client = saferetry.MongoClient(connect=False)
+    calls = [PacedCall(pacer, client).pause(Sleep(0), error, "shop.c") for _ in range(count)]
+    for call in calls:
+        next(call)
+    return calls
+
+
+def test_success_resumes_few_after_overload_and_many_after_any_other_failure(driven_clock):
+    pacer = Pacer()
+    errors = [OperationFailure("overloaded", 462), OperationFailure("rejected", 262)]
+    crowds = [waiting_calls(pacer, error, 100) for error in errors]
+    successful = PacedCall(pacer, saferetry.MongoClient(connect=False))
+    for error in errors:
+        list(successful.pause(Sleep(0), error, "shop.c", may_wait=False))
+    successful.resume_others()
+    assert [sum(next(call, None) is None for call in calls) for calls in crowds] == [2, 50]

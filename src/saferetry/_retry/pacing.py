@@ -2,8 +2,8 @@
 
 A backoff slows down one call, but a thousand calls that each pause for a second still send a
 thousand retries a second. Calls that fail in the same way therefore also wait for each other, and
-together retry at a constant rate. No call fails for that: each gets a last try before its time
-ends, and each that gets through resumes others.
+together retry at a constant rate. Each gets a last try before its time ends, and each that gets
+through resumes others.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
+from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from pymongo.errors import (
@@ -24,7 +25,7 @@ from pymongo.errors import (
 )
 
 from saferetry._base import backoff, clock
-from saferetry._base.error_codes import classify, code_of
+from saferetry._base.error_codes import Fault, classify, code_of
 from saferetry._base.steps import Sleep, Steps, Wakeup
 from saferetry._driver.backend import is_async
 from saferetry._driver.binding import current_transaction
@@ -34,13 +35,33 @@ from saferetry._driver.types import AnyClient
 
 _UNPACED_CALLS = 10  # that may back off at a time, each by its own schedule
 _SLICE = 1.0  # seconds after which a wait adapts to the number of calls, or to a cancellation
-_WOKEN_BY_EACH = 2  # so the calls resume at a rate that doubles for as long as they succeed
 _LAST_TRY = 1.0  # seconds of a call's time that are kept for it, or half if it has less than two
 
-# Tries to release a call's locks, and returns whether it has.
-Unlock = Callable[[], Steps[bool]]
+# How many calls are resumed by each that gets through. A backlog drains at a growing rate if more
+# than one in so many retries succeeds. An overloaded server serves no more calls for being asked
+# more often, but after any other error, a call may just need its share of tries.
+_RESUMED_AFTER_OVERLOAD = 2
+_RESUMED_OTHERWISE = 50
 
 _is_beside_transaction: ContextVar[bool] = ContextVar("saferetry_beside_transaction", default=False)
+
+
+class _Scope(NamedTuple):
+    """What is equal for the failures that probably have one cause."""
+
+    fault: Fault
+    code: int | None
+    namespace: str  # empty for the whole client
+
+    @classmethod
+    def of(cls, exc: BaseException, namespace: str) -> _Scope:
+        """Return the scope of an error in a namespace.
+
+        A connection that is refused or closed, or a server that is not the primary, concerns the
+        whole client. Any other error may concern one collection, or one of its shards.
+        """
+        concerns_client = isinstance(exc, ConnectionFailure) and not isinstance(exc, NetworkTimeout)
+        return cls(classify(exc), code_of(exc), "" if concerns_client else namespace)
 
 
 class _Waiting(dict[Wakeup, bool]):
@@ -66,7 +87,6 @@ class Pacer:
         *,
         is_async: bool,
         is_urgent: bool = False,
-        unlock: Unlock | None = None,
     ) -> Steps[None]:
         """Wait after a failure.
 
@@ -76,34 +96,28 @@ class Pacer:
             remaining: returns the seconds for which the call may still wait for others.
             is_async: whether the caller is a task.
             is_urgent: whether it is to be resumed before the others.
-            unlock: is called before a wait for others, which takes place only if it succeeds.
         """
         waiting = self._waiting.setdefault((os.getpid(), scope), _Waiting())
         wakeup = Wakeup()
         started = clock.monotonic()
-        seconds_for_each = backoff.PACED_CALL.after()
+        seconds_for_each = 0.0
         try:
             waiting[wakeup] = is_urgent
             yield own_wait
             while not wakeup.is_set and (excess := len(waiting) - _UNPACED_CALLS) > 0:
+                seconds_for_each = seconds_for_each or backoff.PACED_CALL.after()
                 seconds = min(started + excess * seconds_for_each - clock.monotonic(), remaining())
                 if seconds <= 0:
                     break
-                if unlock is None:
-                    wait = wakeup.wait_async if is_async else wakeup.wait
-                    yield partial(wait, min(seconds, _SLICE))
-                elif (yield from unlock()):
-                    unlock = None
-                else:
-                    break
+                yield partial(wakeup.wait_async if is_async else wakeup.wait, min(seconds, _SLICE))
         finally:
             waiting.pop(wakeup, None)
 
-    def resume_next(self, scope: Hashable) -> None:
+    def resume_next(self, scope: Hashable, calls: int = _RESUMED_AFTER_OVERLOAD) -> None:
         """End the urgent or else the oldest waits, because a call that failed like them is done."""
         waiting = self._waiting.get((os.getpid(), scope), _Waiting())
         is_urgent = waiting.copy()  # without the GIL, only `copy` is atomic for a subclass of dict
-        for wakeup in sorted(is_urgent, key=is_urgent.__getitem__, reverse=True)[:_WOKEN_BY_EACH]:
+        for wakeup in sorted(is_urgent, key=is_urgent.__getitem__, reverse=True)[:calls]:
             waiting.pop(wakeup, None)
             wakeup.set()
 
@@ -116,12 +130,12 @@ class PacedCall:
         client: the client that sends the tries.
     """
 
-    _scope: Hashable = None  # of the latest failure
     _reserve: float | None = None  # the seconds that are kept for the last try
 
     def __init__(self, pacer: Pacer, client: AnyClient) -> None:
         self._pacer = pacer
         self._is_async = is_async(client)
+        self._scopes: set[_Scope] = set()  # of its failures
 
     def pause(
         self,
@@ -131,7 +145,6 @@ class PacedCall:
         budget: Callable[[], float] = lambda: math.inf,
         *,
         may_wait: bool = True,
-        unlock: Unlock | None = None,
     ) -> Steps[None]:
         """Wait before a retry, and for longer if many calls are failing in the same way.
 
@@ -143,9 +156,9 @@ class PacedCall:
                 `pymongo.timeout` apply as well.
             may_wait: whether the call may wait for others. It must not before its first retry,
                 which shows whether its failure was a single one, or while it may hold locks.
-            unlock: for a call that may hold locks, but can release them.
         """
-        self._scope = _scope_of(exc, namespace)
+        scope = _Scope.of(exc, namespace)
+        self._scopes.add(scope)
         # A call that has only waited for a server or a connection has caused no load.
         has_caused_load = not isinstance(exc, ServerSelectionTimeoutError | WaitQueueTimeoutError)
         if not (may_wait and has_caused_load) or _is_in_handlers_transaction():
@@ -161,12 +174,11 @@ class PacedCall:
         has_had_last_try = remaining() <= self._reserve
         reserve = 0.0 if has_had_last_try else self._reserve
         yield from self._pacer.back_off(
-            self._scope,
+            scope,
             own_wait,
             lambda: remaining() - reserve,
             is_async=self._is_async,
             is_urgent=has_had_last_try,
-            unlock=unlock,
         )
 
     def resume_others(self) -> None:
@@ -174,19 +186,10 @@ class PacedCall:
 
         That includes another error which ends the call, but not the end of its time.
         """
-        scope, self._scope = self._scope, None
-        if scope is not None:
-            self._pacer.resume_next(scope)
-
-
-def _scope_of(exc: BaseException, namespace: str) -> Hashable:
-    """Return what is equal for the failures that probably have one cause.
-
-    A connection that is refused or closed, or a server that is not the primary, concerns the whole
-    client. Any other error may concern one collection, or one of its shards.
-    """
-    concerns_client = isinstance(exc, ConnectionFailure) and not isinstance(exc, NetworkTimeout)
-    return classify(exc), code_of(exc), "" if concerns_client else namespace
+        while self._scopes:
+            scope = self._scopes.pop()
+            calls = _RESUMED_AFTER_OVERLOAD if scope.fault.is_overload else _RESUMED_OTHERWISE
+            self._pacer.resume_next(scope, calls)
 
 
 @contextmanager

@@ -62,6 +62,11 @@ class SessionCleanup:
         """Whether the session is known to have nothing open, and so to hold no locks."""
         return self._opened_at is None and not self._may_have_older_transaction
 
+    @property
+    def is_through_mongos(self) -> bool:
+        """Whether the latest command was sent to a mongos."""
+        return self._connection is not None and self._connection.is_mongos
+
     def on_command(self, name: str, connection: Connection) -> None:
         """Note that a command is about to be sent."""
         self._retire_if_reapable()
@@ -114,17 +119,6 @@ class SessionCleanup:
     def abort_if_intact(self) -> Steps[bool]:
         """Try to abort the transaction, and return whether all its participants still had it."""
         return self._opened_at is not None and (yield from self._try_to_abort())
-
-    def unlock(self) -> Steps[bool]:
-        """Try to end the transaction unless it has committed, and return whether that has worked.
-
-        No abort may follow a commit, so this kills the session. A further commit then finds out
-        whether an earlier one took effect.
-        """
-        with suppress(PyMongoError), independent_timeout(_RESTART_TIMEOUT, at_least=0.5):
-            yield from self._kill()
-            return True
-        return False
 
     def disown(self) -> None:
         """Let this process reap whatever the session has left open."""

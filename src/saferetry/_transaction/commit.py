@@ -13,13 +13,7 @@ from pymongo.write_concern import WriteConcern
 
 from saferetry._base import backoff, clock
 from saferetry._base.deadline import bounded_sleep
-from saferetry._base.error_codes import (
-    UNKNOWN_COMMIT_LABEL,
-    Code,
-    classify,
-    code_of,
-    is_error_reply,
-)
+from saferetry._base.error_codes import UNKNOWN_COMMIT_LABEL, Code, classify, code_of
 from saferetry._base.steps import Sleep, Steps
 from saferetry._driver.transaction import commit_again
 from saferetry._driver.types import AnyClient, AnySession
@@ -41,8 +35,7 @@ class TransactionCommitter:
         self._log = log
         self._budget = budget
         self._has_created_collections = False
-        self._has_paused = False
-        self._was_unlocked: dict[int, bool] = {}  # by the sender's count of transactions
+        self._pauses = 0
 
     def commit(self) -> Steps[None]:
         """Commit with majority write concern, retrying within the budget."""
@@ -73,36 +66,13 @@ class TransactionCommitter:
                 self._sender.schedule_replay(exc)
                 yield from self._sender.back_off(exc, attempt, started)
             else:
-                if attempt > 1 or self._has_paused:
-                    self._sender.pace.resume_others()
+                self._sender.resume_paced_calls(attempt + self._pauses)
                 return
 
     def pause(self, wait: Sleep, exc: PyMongoError) -> Steps[None]:
-        """Wait before the commit is repeated, also if the driver repeats it under a timeout.
-
-        The transaction may still be open, so the call releases its locks before it waits for
-        others. If it had not committed, the next commit then fails and leads to a replay. Without
-        a reply from the server, an attempt to release them would only add to the load.
-        """
-        budget = self._budget
-        can_unlock = is_error_reply(exc) and self._log.can_replay and not budget.contention.has_turn
-        may_wait = self._has_paused and can_unlock
-        self._has_paused = True
-        yield from self._sender.pace.pause(
-            wait,
-            exc,
-            _COMMIT_NAMESPACE,
-            lambda: budget.remaining,
-            may_wait=may_wait,
-            unlock=self._unlock,
-        )
-
-    def _unlock(self) -> Steps[bool]:
-        """Try once for each transaction, because a commit does not open it again."""
-        number = self._sender.transactions
-        if number not in self._was_unlocked:
-            self._was_unlocked[number] = yield from self._sender.unlock()
-        return self._was_unlocked[number]
+        """Wait before the commit is repeated, also if the driver repeats it under a timeout."""
+        self._pauses += 1
+        yield from self._sender.pause_before_commit(wait, exc, may_wait=self._pauses > 1)
 
     def wait_for_clients_write_concern(self) -> Steps[None]:
         """After the commit, wait for a write concern such as `w=3` that the client demands."""

@@ -14,7 +14,14 @@ from functools import cached_property, partial
 from itertools import count
 from typing import Any, cast
 
-from pymongo.errors import BulkWriteError, NetworkTimeout, OperationFailure, PyMongoError
+from pymongo.errors import (
+    BulkWriteError,
+    NetworkTimeout,
+    NotPrimaryError,
+    OperationFailure,
+    PyMongoError,
+    WriteConcernError,
+)
 
 from saferetry._base import backoff, clock
 from saferetry._base.deadline import bounded_sleep, time_left
@@ -27,7 +34,7 @@ from saferetry._base.error_codes import (
     error_name,
     is_error_reply,
 )
-from saferetry._base.steps import Steps, current_caller
+from saferetry._base.steps import Sleep, Steps, current_caller
 from saferetry._driver.backend import is_async
 from saferetry._driver.binding import transaction_of
 from saferetry._driver.bypass import refuse
@@ -109,8 +116,7 @@ class StatementSender(CommandObserver):
         return PollingWatch(self._label, self._log)
 
     @cached_property
-    def pace(self) -> PacedCall:
-        """The pauses of its statements and its commit."""
+    def _pace(self) -> PacedCall:
         return new_paced_call(self._session.client)
 
     def send(self, operation: Operation) -> Steps[Any]:
@@ -154,7 +160,7 @@ class StatementSender(CommandObserver):
                 if isinstance(exc, OperationFailure) and not classify(exc).is_infrastructure:
                     self._budget.contention.on_answer(self._written)
                 if not self._should_resend(operation, exc):
-                    self.resume_paced_calls(attempt)
+                    self.resume_paced_calls(attempt, exc)
                     raise
                 # A bulk write is resent at once without its rejected operation.
                 if classify(exc, has_authenticated=True).may_pass:
@@ -171,10 +177,10 @@ class StatementSender(CommandObserver):
                 self.resume_paced_calls(attempt)
                 return result
 
-    def resume_paced_calls(self, attempts: int) -> None:
-        """Let other calls retry, if a command has ended in time after this many attempts."""
-        if attempts > 1 and self._budget.remaining:
-            self.pace.resume_others()
+    def resume_paced_calls(self, attempts: int, error: BaseException | None = None) -> None:
+        """Let other calls retry if a command was retried, and has now got a final answer."""
+        if attempts > 1 and (error is None or not classify(error).may_pass):
+            self._pace.resume_others()
 
     def _with_longer_wait(self, steps: Steps[Any]) -> Steps[Any]:
         """Run steps with a longer socket wait, and so with a higher `maxTimeMS`."""
@@ -294,13 +300,22 @@ class StatementSender(CommandObserver):
         is_unlocked = self._cleanup.is_clean or is_error_reply(exc)
         keeps_others_waiting = budget.contention.has_turn or not is_unlocked
         may_wait = attempt > 1 and not (keeps_others_waiting or isinstance(exc, NetworkTimeout))
-        yield from self.pace.pause(
+        yield from self._pace.pause(
             wait, exc, budget.log.namespace, lambda: budget.remaining, may_wait=may_wait
         )
 
-    def unlock(self) -> Steps[bool]:
-        """Try to release the locks while the commit's outcome is unknown; see `SessionCleanup`."""
-        return self._cleanup.unlock()
+    def pause_before_commit(self, wait: Sleep, exc: PyMongoError, *, may_wait: bool) -> Steps[None]:
+        """Wait before a commit is repeated, but for others only if its transaction has ended.
+
+        A member that has stepped down has aborted it, and a write concern error follows a commit.
+        Through mongos neither says anything about the other shards. Releasing the locks in order
+        to wait would turn each commit into a replay or a rerun.
+        """
+        budget = self._budget
+        is_conclusive = isinstance(exc, NotPrimaryError | WriteConcernError)
+        has_ended = is_conclusive and not self._cleanup.is_through_mongos
+        may_wait = may_wait and has_ended and not budget.contention.has_turn
+        yield from self._pace.pause(wait, exc, "", lambda: budget.remaining, may_wait=may_wait)
 
     def _documents_behind(self, exc: BaseException) -> Documents:
         """Return the documents of the write that has met a conflict; none for any other error."""
