@@ -1,6 +1,7 @@
 """Handlers that take Django's request. `test_django_requests.py` gives them to Django's runner."""
 
 import contextvars
+import threading
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -32,6 +33,7 @@ class Purse:
 @dataclass
 class Meter:
     calls: int = 0
+    lock: object = None
 
 
 def as_another_caller(function, **arguments):
@@ -262,15 +264,19 @@ class RequestTests(SimpleTestCase):
         self.check_custom_field_is_charged_once(Purse())
 
     def test_a_shared_dataclass_that_the_user_refers_to_keeps_other_threads_changes(self):
-        meter = Meter()
+        self.check_meter_is_not_reset(Meter(), "meter")
 
+    def test_a_service_in_a_field_keeps_other_threads_changes(self):
+        self.check_meter_is_not_reset(Meter(lock=threading.Lock()), "balance")
+
+    def check_meter_is_not_reset(self, meter, attribute):
         @self.handler
         def charge(request):
             meter.calls += 1
             self.meet_one_conflict()
 
         def view(request):
-            request.user.meter = meter
+            setattr(request.user, attribute, meter)
             charge(request)
 
         self.client.force_login(self.customer)
