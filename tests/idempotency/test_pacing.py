@@ -1,5 +1,6 @@
 """A handler's retries are paced like any other, but never while it may hold locks."""
 
+import asyncio
 from contextlib import ExitStack
 from unittest import mock
 
@@ -7,10 +8,13 @@ import pytest
 from pymongo.errors import PyMongoError
 
 import saferetry
+from saferetry._retry.pacing import Pacer
 from saferetry._transaction.cleanup import SessionCleanup
+from tests.support import hold_updates, running
 from tests.support.clock import shorten_backoff
 from tests.support.crowd import CALLS, REJECTED, crowd
 from tests.support.driving import done
+from tests.support.service import async_only
 
 __all__ = ["crowd"]
 
@@ -48,6 +52,24 @@ def short_waits(crowd, monkeypatch):
 def failed_kills(monkeypatch):
     """Keep every session from being killed, so that its transaction stays open."""
     monkeypatch.setattr(SessionCleanup, "_kill", mock.Mock(side_effect=PyMongoError))
+
+
+@async_only
+async def test_call_that_is_cancelled_during_a_retry_resumes_no_other(service, crowd, monkeypatch):
+    call = await incrementing(service)
+    resume_next = mock.Mock()
+    monkeypatch.setattr(Pacer, "resume_next", resume_next)
+    service.log.clear()
+    with crowd.failing("update", errorCode=LOCK_TIMEOUT):
+        task = asyncio.create_task(call(0))
+        await service.wait_until(lambda: crowd.waits)
+    with hold_updates(service.plain_db.client, service.db.c.full_name, interruptible=True):
+        crowd.leave_unpaced(1)
+        await service.wait_until(lambda: running(service.plain_db.client, service.app.name))
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+    resume_next.assert_not_called()
 
 
 async def test_statements_wait_if_the_server_is_not_the_primary(service, crowd):

@@ -179,7 +179,9 @@ class StatementSender(CommandObserver):
 
     def resume_paced_calls(self, attempts: int, error: BaseException | None = None) -> None:
         """Let other calls retry if a command was retried, and has now got a final answer."""
-        if attempts > 1 and (error is None or not classify(error).may_pass):
+        if attempts == 1:
+            return
+        if error is None or (is_error_reply(error) and not classify(error).may_pass):
             self._pace.resume_others()
 
     def _with_longer_wait(self, steps: Steps[Any]) -> Steps[Any]:
