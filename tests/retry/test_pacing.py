@@ -275,7 +275,7 @@ def test_rate_of_retries_does_not_depend_on_the_number_of_calls(driven_clock, ca
     for _ in range(calls):
         simulation.add(budget=1_000)
     simulation.run(20)
-    assert 10 <= len(simulation.retries) / 20 <= 25
+    assert 7 <= len(simulation.retries) / 20 <= 18
 
 
 def test_calls_that_have_caused_no_load_are_not_paced(driven_clock):

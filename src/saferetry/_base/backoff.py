@@ -61,7 +61,7 @@ class Backoff:
 # The client.
 OPERATION = Backoff(multiplier=0.1, max=1.0)  # a resend outside a transaction
 SERVER_SELECTION = Backoff(fixed=0.01)  # just before a deadline, the driver itself does not wait
-PACED_CALL = Backoff(multiplier=0.1, max=0.1)  # for each call that is failing in the same way
+PACED_CALL = Backoff(multiplier=0.14, max=0.14)  # for each call that is failing in the same way
 
 # A handler's transaction.
 TRANSACTION = Backoff(multiplier=0.001, max=0.5)  # a replay, a commit, or a rerun of the handler
