@@ -4,10 +4,19 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
+from typing import Any
 
+import pymongo
 from pymongo import monitoring
 
+import saferetry
+
 PLAIN, IMPORT_ONLY, DECORATED = VARIANTS = ("PyMongo", "import only", "@app.once")
+
+
+def client_class_for(variant: str, *, has_threads: bool) -> Any:
+    package = pymongo if variant == PLAIN else saferetry
+    return package.MongoClient if has_threads else package.AsyncMongoClient
 
 
 class Load(monitoring.CommandListener, monitoring.ConnectionPoolListener, logging.Handler):

@@ -23,7 +23,7 @@ from uuid import uuid4
 import pymongo
 
 import saferetry
-from benchmarks.outages.load import DECORATED, PLAIN, VARIANTS, Load
+from benchmarks.outages.load import DECORATED, VARIANTS, Load, client_class_for
 from saferetry._demo.mongod import Mongod
 from tests.support import eventually
 from tests.support.driving import done
@@ -149,8 +149,7 @@ async def measure(
     """Run one variant through one fault, and return its row."""
     name = uuid4().hex
     load = Load()
-    package = pymongo if variant == PLAIN else saferetry
-    client_class = package.MongoClient if options.threads else package.AsyncMongoClient
+    client_class = client_class_for(variant, has_threads=bool(options.threads))
     client = client_class(
         server.uri,
         appName=name,
