@@ -37,7 +37,9 @@ from tests.support.shop import FAST_JOIN_SETTINGS
 
 DOCUMENTED_URI = "mongodb://localhost:27017/shop?replicaSet=rs0&socketTimeoutMS=10000"
 RECIPES = {
-    title: text for _, title, text in BLOCK.findall((ROOT / "docs/frameworks.md").read_text())
+    title: text
+    for _, title, text in BLOCK.findall((ROOT / "docs/frameworks.md").read_text())
+    if not title.startswith("faststream")  # `tests/consumer` runs those with the other loops
 }
 
 
