@@ -168,6 +168,23 @@ def test_stop_iteration_stays_what_it_is(monkeypatch, details):
         handle("a")
 
 
+def test_stop_iteration_of_a_nested_handler_stays_what_it_is(monkeypatch):
+    """The log shortens the error before the caller gets it, and our innermost frame is not first."""
+    monkeypatch.setenv("SAFERETRY_ERROR_DETAILS", "true")
+    app = App(random_name("app"), MockClient())
+
+    @app.once(key="key")
+    def reserve(key):
+        next(app.client.test.empty.find())
+
+    @app.once(key="key")
+    def order(key):
+        reserve(key)
+
+    with pytest.raises(StopIteration):
+        order("a")
+
+
 USERS_TESTS = """
 import asyncio
 from saferetry import App
