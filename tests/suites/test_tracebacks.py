@@ -169,7 +169,7 @@ def test_stop_iteration_stays_what_it_is(monkeypatch, details):
 
 
 def test_stop_iteration_of_a_nested_handler_stays_what_it_is(monkeypatch):
-    """The log shortens the error before the caller gets it, and our innermost frame is not first."""
+    """The log shortens the error first, which could leave the outer handler as its first frame."""
     monkeypatch.setenv("SAFERETRY_ERROR_DETAILS", "true")
     app = App(random_name("app"), MockClient())
 
