@@ -2,6 +2,7 @@
 
 import inspect
 import pydoc
+import re
 from dataclasses import dataclass
 
 from saferetry import App, MongoClient, Settings
@@ -55,7 +56,8 @@ def test_help_shows_the_documented_arguments_of_settings():
     names = list(inspect.signature(Settings).parameters)
     assert names[:3] == ["retry_ms", "handler_retry_ms", "socket_timeout_ms"]
     assert Settings(**{name: getattr(Settings(), name) for name in names}) == Settings()
-    assert "Settings(*, retry_ms" in pydoc.plain(pydoc.render_doc(Settings))
+    shown = pydoc.plain(pydoc.render_doc(Settings))
+    assert re.search(r"Settings\([\s|]*\*,[\s|]*retry_ms", shown)  # Python 3.13 wraps the line
 
 
 def test_subclass_of_settings_shows_its_own_arguments_too():
