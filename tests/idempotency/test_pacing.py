@@ -12,7 +12,7 @@ from saferetry._retry.pacing import Pacer
 from saferetry._transaction.cleanup import SessionCleanup
 from tests.support import hold_updates, running
 from tests.support.clock import shorten_backoff
-from tests.support.crowd import CALLS, REJECTED, crowd
+from tests.support.crowd import CALLS, NOT_REPLICATED, REJECTED, crowd
 from tests.support.driving import done
 from tests.support.service import async_only
 
@@ -21,10 +21,6 @@ __all__ = ["crowd"]
 INCREMENT = {"$inc": {"n": 1}}
 LOCK_TIMEOUT = 24
 NOT_WRITABLE_PRIMARY = 10107
-NOT_REPLICATED = {
-    "writeConcernError": {"code": 262, "errmsg": "operation exceeded time limit"},
-    "errorLabels": ["RetryableWriteError"],
-}
 
 
 async def incrementing(service):

@@ -9,6 +9,10 @@ from tests.support.clock import shorten_backoff
 
 CALLS = 12
 REJECTED = {"errorCode": 262, "errorLabels": ["RetryableWriteError"]}
+NOT_REPLICATED = {
+    "writeConcernError": {"code": 262, "errmsg": "operation exceeded time limit"},
+    "errorLabels": ["RetryableWriteError"],
+}
 
 
 class Crowd:

@@ -3,19 +3,13 @@
 import pytest
 from pymongo import UpdateOne
 
-from tests.suites.sharded.writes import INCREMENT, counters, orders
+from tests.suites.sharded.writes import INCREMENT, counters, orders, slow_first_send
 from tests.support import wait_until_idle
 from tests.support.clock import shorten_backoff
-from tests.support.crowd import CALLS, REJECTED, crowd
+from tests.support.crowd import CALLS, NOT_REPLICATED, REJECTED, crowd
 from tests.support.driving import done
-from tests.support.failpoints import failpoint
 
 __all__ = ["crowd", "orders"]
-
-NOT_REPLICATED = {
-    "writeConcernError": {"code": 262, "errmsg": "operation exceeded time limit"},
-    "errorLabels": ["RetryableWriteError"],
-}
 
 
 async def test_writes_that_mongos_rejects_wait(service, crowd, orders):
@@ -32,14 +26,7 @@ async def test_resend_waits_for_others_between_its_lookups_of_a_running_copy(
     shorten_backoff(monkeypatch, 0.1, "PACED_CALL")
     service.connect(socketTimeoutMS=500)
     requests = [UpdateOne({"k": 101}, {"$set": {"n": n}}, upsert=True) for n in (0, 7)]
-    data = {
-        "failCommands": ["update"],
-        "appName": service.app.name,
-        "failInternalCommands": True,
-        "blockConnection": True,
-        "blockTimeMS": 2_000,
-    }
-    with failpoint(cluster.shard_admins["b"], "failCommand", data, times=1):
+    with slow_first_send(cluster, service, 2_000):
         await done(service.db.orders.bulk_write(requests))
     wait_until_idle(cluster.shard_admins["b"], service.app.name)
     assert crowd.waits
