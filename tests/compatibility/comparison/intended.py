@@ -83,7 +83,8 @@ _LOOKUP_BEFORE_EACH_REPEAT = Intended(
     ".* / (.* many.*|pipeline .*) / two lost replies",
     becomes("commands", 6),
 )
-_SINCE_0_12 = []
+_SINCE_0_13 = []
+_SINCE_0_12 = [*_SINCE_0_13]
 _SINCE_0_11 = [
     *_SINCE_0_12,
     Intended(
@@ -219,4 +220,5 @@ INTENDED = {
             lambda difference, candidate: {"prints": ["1"], "crash": None}[difference.aspect],
         ),
     ],
+    "0.13": _SINCE_0_13,
 }

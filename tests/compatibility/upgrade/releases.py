@@ -26,6 +26,7 @@ COMMITS = {
     "0.10": "7cccaf0",
     "0.11": "a3ad3af",
     "0.12": "5370fc3",
+    "0.13": "e810417",
 }
 
 uses_deprecated_api = pytest.mark.filterwarnings("ignore:.*docs/upgrading.md")
