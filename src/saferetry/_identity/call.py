@@ -10,6 +10,7 @@ from saferetry._driver.types import AnyClient, Document
 from saferetry._identity.fingerprint import MESSAGE_FIELD, TIMESTAMP_FIELD, Fingerprint, MessageMark
 from saferetry._identity.names import QualifiedName
 from saferetry._identity.receivers import are_distinct, warn_of_shared_key
+from saferetry._identity.shared_positions import SPLIT_MESSAGE_REMEDY
 from saferetry._identity.values import compared_generated_fields
 from saferetry._values.codec import ValueCodec
 from saferetry._values.serialization import round_trip
@@ -178,8 +179,9 @@ class CallIdentity:
         remedy = _NEW_TOPIC_REMEDY
         if TIMESTAMP_FIELD in record and not has_other_timestamp:
             remedy = (
-                "Both have the same timestamp. If a deserializer adds values of its own, such as "
-                "the time, this message is done: skip it alone, and pass same=() for later ones"
+                f"Both have the same timestamp. {SPLIT_MESSAGE_REMEDY}. If a deserializer adds "
+                "values of its own, such as the time, this message is done: skip it alone, and "
+                "pass same=() for later ones"
             )
         raise KeyReusedError(
             f"{self.handler}: another message was processed at {record['_id']['key']}. {remedy}"

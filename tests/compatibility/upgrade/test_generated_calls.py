@@ -21,7 +21,7 @@ NEW_ADVICE = (
     ". If it is an upload, a stream or an iterator, read it before the call instead: the handler "
     "may run again"
 )
-# Advice of the releases up to 0.11, and what has replaced it.
+# Advice of the releases up to 0.13, and what has replaced it.
 REWORDED_ADVICE = {
     "may be left out with same=": "may be left out for new messages with same=",
     (
@@ -46,6 +46,10 @@ REWORDED_ADVICE = {
     ): (
         "Both have the same timestamp. If a deserializer adds values of its own, such as the time, "
         "this message is done: skip it alone, and pass same=() for later ones"
+    ),
+    "Both have the same timestamp. If a deserializer": (
+        "Both have the same timestamp. If you split each message into several items, pass one "
+        "object for each offset, which holds all of its items. If a deserializer"
     ),
 }
 
