@@ -75,6 +75,14 @@ SETTINGS = {
     "strict": "App.once",
     "tag": "the comment that App.once sets",
 }
+# Those of them that even the deprecated API ignores.
+SETTINGS_WITHOUT_EFFECT = (
+    "cursor_max_time_ms",
+    "longest_execution_ms",
+    "max_time_ms",
+    "seed",
+    "tag",
+)
 
 _warned: set[str] = set()
 
@@ -100,7 +108,21 @@ def attribute(module: str, name: str) -> Any:
     return getattr(load(source), name)
 
 
-def warn(subject: str, replacement: str, *, has_effect: bool = True) -> None:
+def explain_variable(setting: str) -> str:
+    """Return what to say after the name of the environment variable for a setting of 0.1."""
+    if setting == "max_time_ms":
+        return (
+            "has no effect, because maxTimeMS is derived from the socket timeout. Add "
+            "socketTimeoutMS to the URI, or set SAFERETRY_SOCKET_TIMEOUT_MS"
+        )
+    if setting in SETTINGS_WITHOUT_EFFECT:
+        return "has no effect: only release 0.1 had that setting"
+    return "applies only to the deprecated API of release 0.1"
+
+
+def warn(
+    subject: str, replacement: str, *, has_effect: bool = True, page: str = "docs/upgrading.md"
+) -> None:
     """Warn once in this process, at the application's line."""
     if subject in _warned:
         return
@@ -111,6 +133,6 @@ def warn(subject: str, replacement: str, *, has_effect: bool = True) -> None:
         frame = frame.f_back
         level += 1
     state = "is deprecated" if has_effect else "is deprecated and has no effect"
-    message = f"{subject} {state}: use {replacement}. Read saferetry's docs/upgrading.md first"
+    message = f"{subject} {state}: use {replacement}. Read saferetry's {page} first"
     # Python hides most deprecation warnings, but an operator should learn of a dead option.
     warnings.warn(message, DeprecationWarning if has_effect else FutureWarning, stacklevel=level)

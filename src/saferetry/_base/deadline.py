@@ -222,9 +222,9 @@ class Deadline(AbstractContextManager[None]):
         if share is None or earliest._seconds <= share.seconds:
             return f"saferetry: {earliest._explanation}"
         reserve = (
-            "including what earlier calls had left of its reserve"
+            "including any spare time in the poll interval that earlier calls had not used up"
             if share.uses_reserve
-            else "because retry_on does not use its reserve"
+            else "because retries for retry_on cannot use the spare time in the poll interval"
         )
         return (
             f"saferetry: {share.source.explanation} (the call had {share.seconds:.3g} s for "

@@ -16,13 +16,6 @@ from saferetry._retry.client_state import state_of
 from saferetry.settings import FORMERLY_OPTIONAL, Settings, Variables, parse, read_variables
 
 _DAY_MS = 86_400_000
-_WITHOUT_EFFECT = (
-    "cursor_max_time_ms",
-    "longest_execution_ms",
-    "max_time_ms",
-    "seed",
-    "tag",
-)
 
 _log = logging.getLogger("saferetry")
 
@@ -63,7 +56,7 @@ class LegacySettings(Settings):
         require(not problems, "; ".join(problems))
         for name in changed:
             replacement = _deprecated.SETTINGS[name]
-            has_effect = name not in _WITHOUT_EFFECT
+            has_effect = name not in _deprecated.SETTINGS_WITHOUT_EFFECT
             _deprecated.warn(f"the setting {name}", replacement, has_effect=has_effect)
         if self.strict:
             _deprecated.load("interception").install()

@@ -51,8 +51,9 @@ class MessageParameters:
         require(
             any(map(self._may_get_messages, self._parameters.keys() - {"self", "cls"})),
             f"{self._origin} has no idempotency key, and no parameter for a Kafka message or a "
-            "batch of them. In a consumer, add one (FastStream: `message: KafkaMessage`). "
-            "Elsewhere, set key= to the work's own ID, such as a payment's",
+            "batch of them. Outside a Kafka consumer, write @app.once(key=...) with the work's own "
+            "ID, such as a payment's, or with a function that returns it. In a consumer, add that "
+            "parameter (FastStream: `message: KafkaMessage`)",
         )
 
     def find_batch(self, arguments: Mapping[str, Any]) -> PolledBatch | None:

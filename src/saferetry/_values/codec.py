@@ -99,7 +99,7 @@ class ValueCodec:
         decoded = round_trip(plain, client) if codec_of(client).type_registry.codecs else plain
         if self._type.is_plain:
             if is_write_result(value):
-                self._warn_once(f"so callers get None: annotate it as {type(value).__name__}")
+                self._warn_once(f"so callers get None: {_remedy_for_write_result(kind)}")
             elif kind is tuple and self._name == "return" and _is_flask_response(plain):
                 self._warn_once(
                     "so callers get a list instead of its tuple. If a view returns that list, "
@@ -191,6 +191,14 @@ class ValueCodec:
         if not self._has_warned:
             self._has_warned = True
             _log.warning("%s is stored as plain BSON, %s", self._subject, reason)
+
+
+def _remedy_for_write_result(kind: type) -> str:
+    annotate = f"annotate it as {kind.__name__}"
+    for attribute in ("inserted_id", "inserted_ids"):
+        if hasattr(kind, attribute):
+            return f"use its .{attribute} instead, or {annotate}"
+    return annotate
 
 
 def _is_flask_response(items: object) -> bool:

@@ -1,0 +1,81 @@
+"""The messages for a new user's first guesses name what the user was looking for."""
+
+import mongomock
+import pytest
+
+import saferetry
+from saferetry import App, Settings, _deprecated
+from saferetry.errors import ConfigurationError
+from saferetry.testing import MockClient
+from tests.support import random_name
+
+
+@pytest.fixture
+def app():
+    return App(random_name("shop"), MockClient(), database="shop")
+
+
+def order_id(order):
+    return order["id"]
+
+
+def annotated_order_id(order: dict[str, str]):
+    return order["id"]
+
+
+def tenant_and_order(tenant, order):
+    return tenant, order
+
+
+@pytest.mark.parametrize(
+    ("key_function", "error"),
+    [
+        (order_id, ConfigurationError),
+        (annotated_order_id, ConfigurationError),
+        (tenant_and_order, TypeError),
+    ],
+)
+def test_a_key_function_without_its_keyword_is_told_of_key_first(app, key_function, error):
+    with pytest.raises(error, match=r"@app\.once\(key=") as raised:
+
+        @app.once(key_function)
+        def place(tenant, order):
+            pass
+
+    assert "FastStream" not in str(raised.value).partition("key=")[0]
+
+
+@pytest.mark.parametrize(
+    ("method", "argument", "attribute"),
+    [("insert_one", {}, "inserted_id"), ("insert_many", [{}], "inserted_ids")],
+)
+def test_a_handler_that_returns_an_inserts_result_is_told_of_its_id(
+    app, caplog, method, argument, attribute
+):
+    @app.once(key="key")
+    def place(key):
+        return getattr(app.client.shop.orders, method)(argument)
+
+    assert place("order-7") is None
+    assert f"use its .{attribute} instead" in caplog.text
+
+
+def test_a_variable_for_max_time_ms_is_told_of_the_socket_timeout(monkeypatch, caplog):
+    monkeypatch.setenv("SAFERETRY_MAX_TIME_MS", "5000")
+    Settings()
+    (warning,) = caplog.messages
+    assert "has no effect" in warning
+    assert "SAFERETRY_SOCKET_TIMEOUT_MS" in warning
+
+
+def test_a_variable_that_the_old_api_ignores_too_is_said_to_have_no_effect(monkeypatch, caplog):
+    monkeypatch.setenv("SAFERETRY_CURSOR_MAX_TIME_MS", "5000")
+    Settings()
+    assert "SAFERETRY_CURSOR_MAX_TIME_MS has no effect" in caplog.text
+
+
+def test_the_warning_under_mongomocks_patch_is_evidently_saferetrys(monkeypatch):
+    monkeypatch.setattr(_deprecated, "_warned", set())
+    expected = r"^saferetry's support for mongomock\.patch .* docs/testing\.md#existing-mocks"
+    with mongomock.patch(on_new="create"), pytest.warns(DeprecationWarning, match=expected):
+        saferetry.MongoClient("mongodb://db.example.com")
