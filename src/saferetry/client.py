@@ -272,7 +272,11 @@ class MongoClient(_RetryingClientMixin, _DriverClient[_DocumentType]):  # type: 
         def __new__(cls, *args: Any, saferetry: Settings | None = None, **kwargs: Any) -> Any:  # noqa: D102
             # Tests that were written for release 0.1 rely on this to stay off the real server.
             if getattr(pymongo.MongoClient, "__module__", None) == "mongomock.patch":
-                _deprecated.warn("mongomock.patch", "saferetry.testing.MockClient")
+                _deprecated.warn(
+                    "saferetry's support for mongomock.patch",
+                    "saferetry.testing.MockClient",
+                    page="docs/testing.md#existing-mocks",
+                )
                 mock = pymongo.MongoClient(*args, **kwargs)
                 return _deprecated.load("clients").wrap(mock, saferetry)
             return super().__new__(cls)
