@@ -5,6 +5,8 @@ import pytest
 
 import saferetry
 from saferetry import App, Settings, _deprecated
+from saferetry._base.deadline import active_deadline, give_up_reserve
+from saferetry._retry.deadlines.call_deadline import deadline_for
 from saferetry.errors import ConfigurationError
 from saferetry.testing import MockClient
 from tests.support import random_name
@@ -79,3 +81,14 @@ def test_the_warning_under_mongomocks_patch_is_evidently_saferetrys(monkeypatch)
     expected = r"^saferetry's support for mongomock\.patch .* docs/testing\.md#existing-mocks"
     with mongomock.patch(on_new="create"), pytest.warns(DeprecationWarning, match=expected):
         saferetry.MongoClient("mongodb://db.example.com")
+
+
+@pytest.mark.parametrize("uses_retry_on", [False, True])
+def test_the_deadline_of_a_poll_is_explained_without_our_own_terms(uses_retry_on):
+    settings = Settings(max_poll_records=500)
+    with saferetry.MongoClient(connect=False, saferetry=settings) as client, deadline_for(client):
+        if uses_retry_on:
+            give_up_reserve()
+        message = active_deadline().stop_work()
+    assert "spare time in the poll interval" in message
+    assert "reserve" not in message
