@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -466,6 +467,29 @@ async def test_motor_applies_each_write_once_and_is_refused_by_an_app(shop):
         assert shop.orders("n") == [[0], [0], [3]]
         with pytest.raises(ConfigurationError, match="import AsyncMongoClient"):
             App("shop", client)
+
+
+def test_quix_streams_stores_each_row_of_an_expanded_message_once(shop, monkeypatch):
+    # Quix Streams needs an older confluent-kafka than the other tests, so stand-ins replace it.
+    monkeypatch.setitem(sys.modules, "quixstreams.sinks", SimpleNamespace(BatchingSink=object))
+
+    class Batch(list):
+        topic, partition = "carts", 0
+
+    def expanded(*offsets):
+        return Batch(
+            SimpleNamespace(offset=offset, key=None, timestamp=1, value={"cart": offset, "n": n})
+            for offset in offsets
+            for n in (1, 2, 2)
+        )
+
+    recipe = importlib.import_module("quix_shop")
+    with recipe.client:
+        recipe.OrderSink().write(expanded(0, 1))
+        recipe.OrderSink().write(expanded(0, 1, 2))  # after a restart
+
+    assert shop.orders("cart", "n") == [[cart, n] for cart in range(3) for n in (1, 2, 2)]
+    assert shop.replies_were_lost()
 
 
 async def test_motor_keeps_its_sessions_and_serves_odmantic(shop):
