@@ -259,6 +259,7 @@ class MongoClient(_RetryingClientMixin, _DriverClient[_DocumentType]):  # type: 
         try:
             backend_of(self).run(kill_unreleased(self, is_last_chance=True))
         finally:
+            self._saferetry.pacer.is_closed = True
             super().close()
 
     if TYPE_CHECKING:
@@ -290,6 +291,7 @@ class AsyncMongoClient(_RetryingClientMixin, _AsyncDriverClient[_DocumentType]):
         try:
             await backend_of(self).run(kill_unreleased(self, is_last_chance=True))
         finally:
+            self._saferetry.pacer.is_closed = True
             await super().close()
 
     if TYPE_CHECKING:

@@ -5,10 +5,17 @@ from contextlib import nullcontext
 
 import pymongo
 import pytest
-from pymongo.errors import AutoReconnect, OperationFailure, ServerSelectionTimeoutError
+from pymongo.errors import (
+    AutoReconnect,
+    InvalidOperation,
+    OperationFailure,
+    ServerSelectionTimeoutError,
+)
 
 import saferetry
+from saferetry._base.error_codes import Fault
 from saferetry._base.steps import Sleep
+from saferetry._retry import pacing
 from saferetry._retry.guard import abandoned
 from saferetry._retry.pacing import PacedCall, Pacer
 from tests.support import PATIENCE, hold_inserts, hold_updates
@@ -229,6 +236,73 @@ async def test_repeats_wait_between_their_lookups_of_a_running_copy(service, cro
     with hold_updates(service.plain_db.client, service.db.c.full_name) as release:
         await crowd.run(repeat, direct)
     assert service.stored("state") == ["closed"] * CALLS
+
+
+@pytest.mark.parametrize("is_handler", [False, True], ids=["operation", "statement"])
+async def test_call_that_gets_a_connection_resumes_others_before_its_command_ends(
+    service, crowd, increment, is_handler
+):
+    async def insert(key):
+        if key == "slow":
+            await service.wait_until(lambda: may_begin)
+        await service.insert(key, key)
+
+    slow_call = service.once()(insert) if is_handler else insert
+    service.connect(socketTimeoutMS=0)
+    await done(slow_call("first"))
+    may_begin = []
+
+    async def call(number):
+        if number == 0:  # occupies the only connection
+            await service.wait_until(lambda: service.runs == 2 * is_handler)
+            await service.insert("held", "held")
+        elif number == 1:
+            await done(slow_call("slow"))
+        else:
+            await service.wait_until(lambda: crowd.waits)
+            await increment(number)
+
+    async def direct():
+        try:
+            await service.wait_until(lambda: service.log.sends("insert") == 1)
+            service.proxy.arm(mode="refuse_new")
+            may_begin.append(True)
+            await service.wait_until(lambda: len(crowd.waits) == 3)
+            service.proxy.recover()
+            service.client._saferetry.pacer.resume_next(pacing._Scope(Fault.OVERLOAD, None, ""), 1)
+            await service.wait_until(lambda: len(service.stored()) == 2)
+        finally:
+            service.proxy.recover()
+            release()
+
+    service.log.clear()
+    with hold_inserts(service.plain_db.client, "") as release:
+        await crowd.run(call, direct, calls=4)
+
+
+@pytest.mark.parametrize("kind", ["operation", "session", "handler"])
+async def test_closing_the_client_ends_the_paced_calls(service, crowd, kind):
+    service.connect(timeoutMS=LONG_MS)
+
+    async def read(key):
+        session = service.client.start_session() if kind == "session" else None
+        await done(service.db.c.find_one(session=session))
+
+    work = service.once()(read) if kind == "handler" else read
+
+    async def call(number):
+        with pytest.raises(InvalidOperation):
+            await done(work(number))
+        ended.append(number)
+
+    async def direct():
+        await service.wait_until(lambda: len(crowd.waits) >= CALLS)
+        await done(service.client.close())
+        await service.wait_until(lambda: len(ended) == CALLS)
+
+    ended = []
+    with crowd.failing("find", namespace=service.db.c.full_name, **REJECTED):
+        await crowd.run(call, direct)
 
 
 class Simulation:

@@ -57,6 +57,7 @@ class Code(IntEnum):
     CONFLICTING_OPERATION_IN_PROGRESS = 117
     FAILED_TO_SATISFY_READ_PREFERENCE = 133
     PRIMARY_STEPPED_DOWN = 189
+    KEY_NOT_FOUND = 211
     TRANSACTION_TOO_OLD = 225
     CURSOR_KILLED = 237
     NOT_IMPLEMENTED = 238
@@ -168,6 +169,7 @@ _TRANSIENT_CODES = OVERLOAD_CODES | {
     Code.FAILED_TO_SATISFY_READ_PREFERENCE,
     145,  # PooledConnectionsDropped
     187,  # LinearizableReadConcernError
+    Code.KEY_NOT_FOUND,  # it has just restarted, and cannot verify a client's cluster time yet
     56846,  # ConfigServerUnreachable
     # No category: another operation is in the way, or the transaction was aborted.
     46,  # LockBusy

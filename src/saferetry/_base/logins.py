@@ -2,6 +2,9 @@
 
 A process reads its secrets once, so after a rotation only a restart helps. A single rejection
 proves nothing, because a server that is starting rejects valid credentials too.
+
+The same holds for the signature of the cluster time, which a client sends with each command. It
+keeps the latest time that it has seen, even if a restored cluster has never had that time's key.
 """
 
 from __future__ import annotations
@@ -38,11 +41,16 @@ def is_rejected_login(exc: BaseException) -> bool:
 
 
 def rejection_in(exc: BaseException) -> str | None:
-    """Describe a rejected login or certificate, without secrets; None for any other error."""
+    """Describe a rejected login, certificate or cluster time, without secrets; otherwise None."""
     if is_rejected_login(exc):
         return (
             f"MongoDB has rejected a login ({error_name(exc)}): check the user, password and "
             "authSource"
+        )
+    if code_of(exc) == Code.KEY_NOT_FOUND:
+        return (
+            f"MongoDB cannot verify this client's cluster time ({error_name(exc)}): if the "
+            "cluster has been restored or replaced, restart this process"
         )
     if problem := certificate_problem(exc):
         return (

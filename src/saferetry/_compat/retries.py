@@ -147,3 +147,6 @@ class _RecordBudget(OperationBudget):
         window = min(settings.max_attempts * self._seconds, settings.retry_ms / 1000)
         ends = max(self._ends, self.started + window)
         return min(ends - time.monotonic(), time_left(), self._record.remaining())
+
+    def allow_whole_time(self) -> None:
+        """Add nothing, because the record has a time of its own."""

@@ -69,6 +69,11 @@ def configured_socket_timeout(options: ClientOptions) -> float:
     return pool_options._PoolOptions__socket_timeout or 0.0
 
 
+def has_chosen_selection_timeout(options: ClientOptions) -> bool:
+    """Return whether the URI or a keyword has set `serverSelectionTimeoutMS`, to any value."""
+    return "serverSelectionTimeoutMS" in options._options
+
+
 class _BoundedPoolOptions(PoolOptions):
     """The driver reads these at every checkout or command, hence the direct attribute access."""
 

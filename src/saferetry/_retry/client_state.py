@@ -23,7 +23,8 @@ class ClientState:
 
     Attributes:
         settings: the client's settings.
-        retry_seconds: how long a read is retried, or a write that has not been sent yet.
+        retry_seconds: the least time for which a read is retried, or a write that has not been
+            sent yet; see `OperationBudget.allow_whole_time`.
         socket_timeout: seconds; 0 if there is none, or if retries are switched off.
         has_wait_queue_timeout: whether `waitQueueTimeoutMS` is set.
         poll_settings: gives calls their shares of the poll interval; None without those settings.

@@ -64,6 +64,9 @@ class _Scope(NamedTuple):
         return cls(classify(exc), code_of(exc), "" if concerns_client else namespace)
 
 
+_REFUSED_CONNECTION = _Scope(Fault.OVERLOAD, code=None, namespace="")
+
+
 class _Waiting(dict[Wakeup, bool]):
     """The waits in one scope, oldest first, and whether each is urgent. Only they keep it alive."""
 
@@ -73,7 +76,12 @@ class Pacer:
 
     Each waits in proportion to their number, so that together they retry at a constant rate. The
     first that gets through ends the wait of the next ones.
+
+    Attributes:
+        is_closed: whether the client is. No call then waits for others, since none can get through.
     """
+
+    is_closed = False
 
     def __init__(self) -> None:
         # Also by process ID, because a forked process lacks its parent's calls.
@@ -107,7 +115,7 @@ class Pacer:
             while not wakeup.is_set and (excess := len(waiting) - _UNPACED_CALLS) > 0:
                 seconds_for_each = seconds_for_each or backoff.PACED_CALL.after()
                 seconds = min(started + excess * seconds_for_each - clock.monotonic(), remaining())
-                if seconds <= 0:
+                if seconds <= 0 or self.is_closed:
                     break
                 yield partial(wakeup.wait_async if is_async else wakeup.wait, min(seconds, _SLICE))
         finally:
@@ -180,6 +188,12 @@ class PacedCall:
             is_async=self._is_async,
             is_urgent=has_had_last_try,
         )
+
+    def on_connection(self) -> None:
+        """Resume calls that were refused a connection, since this one's command may be slow."""
+        if _REFUSED_CONNECTION in self._scopes:
+            self._scopes.discard(_REFUSED_CONNECTION)
+            self._pacer.resume_next(_REFUSED_CONNECTION)
 
     def resume_others(self) -> None:
         """Let calls that failed like this one retry, because it has got past that failure.

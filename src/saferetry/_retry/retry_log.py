@@ -47,16 +47,19 @@ class RetryLog:
 
     def on_retry(self, exc: BaseException, attempt: int, started: float) -> None:
         """Log a retry that has no event of its own; see `warn_if_overdue`."""
-        _log.info("retrying after %s (%s)", error_name(exc), self.describe(attempt))
+        _log.info("retrying after %s (%s)", error_name(exc), self._describe_command(attempt))
         self.warn_if_overdue(exc, attempt, started)
 
-    def warn_if_overdue(self, exc: BaseException, attempt: int, started: float) -> None:
+    def warn_if_overdue(
+        self, exc: BaseException, attempt: int, started: float, *, is_rerun: bool = False
+    ) -> None:
         """Warn once retrying has lasted for five seconds, and from then on at intervals.
 
         Args:
             exc: the latest error. Its message may hold user data, and is not logged.
             attempt: the number of the attempt that failed, or 0 if it is unknown.
             started: the monotonic time at which the failing work began.
+            is_rerun: whether the attempts are those of the handler, and not of one command.
         """
         if self._started is None:
             self._warnings = Throttle(_WARNING_INTERVAL)
@@ -65,7 +68,12 @@ class RetryLog:
         if seconds >= _WARN_AFTER and self._warnings.admit():
             level, remark = OVERDUE_CALLS.admit()
             message = "still retrying after %.0f s: %s (%s)" + remark
-            _log.log(level, message, seconds, error_name(exc), self.describe(attempt))
+            details = self.describe(attempt) if is_rerun else self._describe_command(attempt)
+            _log.log(level, message, seconds, error_name(exc), details)
+
+    def _describe_command(self, attempt: int) -> str:
+        """Tell a command's attempts from those of its handler, which the call's error counts."""
+        return self.describe(attempt) + (" of one command" if attempt and self.label else "")
 
 
 # Set during a call's lookups, so that their retries are reported as the call's.

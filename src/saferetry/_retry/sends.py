@@ -20,10 +20,11 @@ from saferetry._driver.operation import Operation
 from saferetry._driver.resend import Resend
 from saferetry._driver.session import CommandObserver
 from saferetry._driver.types import Address, Command, Document
-from saferetry._retry.client_state import ClientState
+from saferetry._retry.client_state import ClientState, new_paced_call
 from saferetry._retry.deadlines.operation_budget import OperationBudget
 from saferetry._retry.guard.multi_write import MultiWrite, multi_write_of
 from saferetry._retry.outcome import is_load_shedding, is_shard_failure, was_rejected
+from saferetry._retry.pacing import PacedCall
 from saferetry._retry.resend.earlier_copies import check_no_copy_is_running
 from saferetry._retry.resend.no_ops import OrderedCommand
 from saferetry._retry.resend.shard_targeting import check_upserts
@@ -78,6 +79,11 @@ class SendHistory(CommandObserver):
         log.namespace = self.operation.target
         return log
 
+    @cached_property
+    def pace(self) -> PacedCall:
+        """The pauses between the sends."""
+        return new_paced_call(self.operation.client)
+
     def may_have_run_before(self, exc: PyMongoError) -> bool:
         """Return whether a send before the one with this error may have been executed."""
         reply = getattr(exc, "details", None) or {}
@@ -89,6 +95,8 @@ class SendHistory(CommandObserver):
         operation = self.operation
         attempt = self.attempt
         self._was_shed = False
+        if self.failures:
+            self.pace.on_connection()
         if attempt.is_probing:
             # Probes that are rejected use up the driver's retries, and hide what has caused them.
             self._note_network_error(attempt.previous_error)
@@ -175,6 +183,7 @@ class SendHistory(CommandObserver):
     def on_failure(self, exc: PyMongoError) -> None:
         """Note that an attempt has ended with this error."""
         self.failures += 1
+        self.budget.allow_whole_time()
         self._note_network_error(self.attempt.previous_error)
         self._note_network_error(exc)
         if isinstance(exc, NetworkTimeout) and self.attempt.was_sent:

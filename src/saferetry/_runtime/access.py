@@ -17,6 +17,7 @@ from saferetry._base.error_codes import is_token_failure
 from saferetry._base.steps import Steps, current_task
 from saferetry._driver.backend import is_async
 from saferetry._driver.types import AnyClient
+from saferetry._retry.deadlines.operation_budget import has_outer_retries
 from saferetry._runtime.blocking import ensure_event_loop, step_runner_for, stop_at_exit_of_task
 from saferetry._runtime.retrying import StoppedError
 from saferetry._runtime.supervisor import Supervisor, briefly, join_all, wait_until
@@ -107,6 +108,7 @@ class ClientAccess:
     def _tracked(self, steps: Steps[T]) -> Steps[T]:
         work = _Work(current_task())
         open_transactions.set(work.transactions)  # the thread or task is the run's own
+        token = has_outer_retries.set(True)
         self._running.add(work)
         try:
             if self._has_left_loop:
@@ -114,6 +116,7 @@ class ClientAccess:
             return (yield from steps)
         finally:
             self._running.discard(work)
+            has_outer_retries.reset(token)
 
 
 def _abort(transaction: Transaction) -> None:

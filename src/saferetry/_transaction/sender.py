@@ -418,6 +418,8 @@ class StatementSender(CommandObserver):
         """Tag a command with the call's label, log it, and inject `maxTimeMS`."""
         history = self._history
         history.longest_transaction = max(history.longest_transaction, self._cleanup.seconds_open)
+        if self.last_error is not None:
+            self._pace.on_connection()
         name = next(iter(command))
         if name not in TRANSACTION_ENDS:
             self._refuse_if_unexpected(name)

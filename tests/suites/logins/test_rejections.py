@@ -114,6 +114,31 @@ def test_a_rotated_password_ends_the_worker_and_its_restart_loses_nothing(
     assert shop.effects == list("abc")
 
 
+@pytest.mark.parametrize("options", ["", "&timeoutMS=600000"], ids=["budget", "timeoutMS"])
+def test_a_cluster_time_that_stays_unknown_ends_the_worker(
+    secured, database, shop, options, monkeypatch
+):
+    monkeypatch.setenv("SAFERETRY_RETRY_MS", "200")
+    uri = secured.create_user(database) + options
+    app = consumer(shop, uri)
+    commands = [*WRITES, "find", "aggregate", "commitTransaction"]
+    fault = fail_command(secured.root, app_name=database, commands=commands, errorCode=211)
+    shop.produce("a")
+    with (
+        ExitStack() as faults,
+        pytest.raises((SafeRetryError, OperationFailure), match="KeyNotFound"),
+        shop.running(app, shutdown_timeout=1) as run,
+    ):
+        eventually(lambda: shop.effects)
+        monkeypatch.setattr(PATIENCE, 0.5)
+        faults.enter_context(fault)
+        shop.produce("b")
+        eventually(run.done)
+
+    shop.consume(consumer(shop, uri))
+    assert shop.effects == list("ab")
+
+
 def test_only_a_lack_of_connections_leaves_a_series_of_rejections_open():
     series = add_failure(None, OperationFailure("Authentication failed.", 18))
     assert series is not None

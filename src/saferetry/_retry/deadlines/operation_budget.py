@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextvars import ContextVar
+
 from saferetry._base import clock
 from saferetry._base.deadline import MAX_TIME_RATIO, current_deadline
 from saferetry._base.steps import Steps
@@ -11,11 +13,16 @@ from saferetry._driver.connection import Connection
 from saferetry._driver.operation import Operation
 from saferetry._driver.timeouts import available_time, remaining_timeout
 from saferetry._driver.types import Command
+from saferetry._driver.waits import has_chosen_selection_timeout
 from saferetry._retry.client_state import ClientState, budget_after_timeout
 from saferetry._retry.deadlines.max_time import TimeLimit, may_be_limited, needs_whole_budget
 from saferetry._retry.reaper import MAX_IDLE_OTHER_APP, reap_abandoned
 
 _REAP_MARGIN = 1.0  # seconds
+
+# Set during a handler's call and in a worker's threads. These have budgets and loops of their own,
+# which get their turn only when an operation raises.
+has_outer_retries: ContextVar[bool] = ContextVar("saferetry_has_outer_retries", default=False)
 
 
 class OperationBudget:
@@ -89,6 +96,21 @@ class OperationBudget:
             return timeout
         self._seconds = seconds
         return seconds
+
+    def allow_whole_time(self) -> None:
+        """Give an operation that has failed all the time that the application has chosen.
+
+        That is the driver's timeout if there is one, because the driver gives up early on a failed
+        login or the third refused connection. Otherwise it is `retry_ms`, which only a
+        `serverSelectionTimeoutMS` that the application has set may shorten.
+        """
+        seconds = self._client_state.sent_write_seconds
+        if not seconds or has_outer_retries.get():
+            return
+        if (timeout := remaining_timeout()) is not None:
+            self._ends = clock.monotonic() + timeout
+        elif not has_chosen_selection_timeout(self._operation.client.options):
+            self._ends = max(self._ends, max(self.started, self._first_sent) + seconds)
 
     def allow_for_timeouts(self) -> None:
         """Extend the budget of a command that has timed out, since that alone may use it up."""
