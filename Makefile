@@ -31,6 +31,7 @@
 #     make campaign      random handlers under random faults: SEED=7 RECORDS=4000 NODES=3 MONGODB=8.3 PYMONGO=4.17.0
 #                        on a sharded cluster: TOPOLOGY=sharded; until so many faults were seen: FAULTS=10000
 #     make campaign-long the same until 20,000 faults were seen, on each of VERSIONS and on three members of 8.0
+#     make restarts      calls and workers while a secured replica set restarts as a whole; needs Java 17 and Maven: RESTARTS=10 MONGODB=6.0
 #     make rollbacks     random cases across lag and rollbacks: ROLLBACKS=100 SEED=7 MONGODB=8.3 TOPOLOGY=sharded or arbiter
 #                        on an earlier release, from the git history: COMMIT=252ef23
 #     make model         resent bulk writes against a model: CASES=300000 SEED=7
@@ -112,7 +113,7 @@ export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help help-all mongod kafka agents demo check check-tests collect preflight test test-static test-main test-slow test-slow-list test-real-time test-client test-rolling release-check long-suites test-fast test-python test-slices test-kafka test-upgrade compare chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak soak-client soak-worker driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
+.PHONY: help help-all mongod kafka agents demo check check-tests collect preflight test test-static test-main test-slow test-slow-list test-real-time test-client test-rolling release-check long-suites test-fast test-python test-slices test-kafka test-upgrade compare restarts chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak soak-client soak-worker driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
 .DELETE_ON_ERROR:
 
 help:
@@ -254,6 +255,11 @@ test-rolling: kafka mongod
 compare: kafka mongod
 	KAFKA_SERVER=apache COMPARE_RELEASE=$(RELEASE) COMPARE_CANDIDATE=$(CANDIDATE) COMPARE_SECTIONS="$(SECTIONS)" \
 		$(BIN)/pytest -m history -rfEP tests/compatibility/comparison
+
+# So many by SIGKILL, and as many by SIGTERM.
+restarts: kafka mongod
+	KAFKA_SERVER=apache RESTARTS=$(or $(RESTARTS),10) $(BIN)/pytest -rfEP --show-capture=stdout \
+		tests/suites/logins/test_whole_restart.py $(PYTEST_ARGS)
 
 chaos: kafka mongod
 	$(BIN)/python -m tests.suites.chaos --messages $(or $(MESSAGES),20000) \

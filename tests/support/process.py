@@ -28,9 +28,14 @@ class Process(demo.Process):
 
     def terminate(self, timeout: float) -> None:
         """Send SIGTERM, and wait up to `timeout` seconds for the process to exit."""
-        if self._popen is not None:
-            self._popen.terminate()
-            self._popen.wait(timeout)
+        terminate(self, timeout)
+
+
+def terminate(process: demo.Process, timeout: float) -> None:
+    """Like `Process.terminate`, also for a process that the demo's code has made."""
+    if process._popen is not None:
+        process._popen.terminate()
+        process._popen.wait(timeout)
 
 
 def exit_with_parent() -> None:

@@ -11,6 +11,7 @@ import pytest
 SLOW = (
     # They start a replica set of three, or restart a server.
     "suites/rollback/",
+    "suites/logins/test_whole_restart.py",
     "cli/test_arbiter.py",
     "idempotency/test_replication_lag.py",
     "retry/test_asking_loop.py::test_stalled_replication",
