@@ -6,6 +6,8 @@ import secrets
 from collections.abc import Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, ExitStack
+from itertools import chain
+from operator import methodcaller
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Self
@@ -16,7 +18,7 @@ from pymongo import MongoClient
 from saferetry._demo.binaries import DEFAULT_SERIES, find_mongod, library_environment, pinned_mongod
 from saferetry._demo.ports import reserve_port
 from tests.support.failpoints import Client
-from tests.support.mongod import Mongod
+from tests.support.mongod import PROMPT_SHUTDOWN, Mongod
 from tests.support.process import Process
 from tests.support.proxy import Proxy
 from tests.support.rollback import RollbackSet
@@ -44,6 +46,7 @@ class Mongos:
         ]
         for parameter in (
             "enableTestCommands=1",
+            "mongosShutdownTimeoutMillisForSignaledShutdown=500",  # see `PROMPT_SHUTDOWN`
             "diagnosticDataCollectionEnabled=false",
             f"loadBalancerPort={self._load_balancer_port}",
         ):
@@ -65,6 +68,10 @@ class Mongos:
     def kill(self) -> None:
         """Send SIGKILL to simulate a crash."""
         self._process.kill()
+
+    def stop(self) -> None:
+        """Send SIGTERM, and wait for the exit."""
+        self._process.terminate(_STARTUP_TIMEOUT)
 
     def restart(self) -> None:
         """Kill the process if it is running, start it, and wait until it accepts connections."""
@@ -114,7 +121,7 @@ class ShardedCluster:
     ) -> None:
         self._mongos_args = [] if requires_login else ["--transitionToAuth"]
         self._replicated = replicated
-        self._parameters = {"orphanCleanupDelaySecs": 0, **(parameters or {})}
+        self._parameters = {"orphanCleanupDelaySecs": 0, **PROMPT_SHUTDOWN, **(parameters or {})}
 
     def __enter__(self) -> Self:
         self._stack = ExitStack()
@@ -153,6 +160,16 @@ class ShardedCluster:
             command("updateZoneKeyRange", namespace, min={key: low}, max={key: high}, zone=zone)
         command("shardCollection", namespace, key={key: 1})
 
+    def restart_all(self, *, cleanly: bool) -> None:
+        """End all servers with SIGTERM or SIGKILL, and start them. Each shard has one member."""
+        assert not self.shard_sets
+        # A clean stop takes the manual's order, because a server waits for those that it needs.
+        tiers = [self.routers, list(self.shards.values()), [self._config]]
+        with ThreadPoolExecutor() as pool:
+            for tier in tiers:
+                list(pool.map(methodcaller("stop" if cleanly else "kill"), tier))
+            list(pool.map(methodcaller("restart"), chain(*tiers)))
+
     def _start(self) -> None:
         binary = find_mongod().resolve()
         if not binary.with_name("mongos").exists():
@@ -170,7 +187,7 @@ class ShardedCluster:
                 binary=binary,
             )
 
-        config = replica_set("configuration", "--configsvr")
+        config = self._config = replica_set("configuration", "--configsvr")
         self.shards = {
             name: replica_set(name, "--shardsvr")
             for name in _SHARDS

@@ -8,10 +8,21 @@ step down, clocks are skewed by years and processes are killed. `NODES=3` adds r
 `TOPOLOGY=sharded` adds crashed shards and moving chunks. Timing and the library's own jitter differ
 between two runs of one seed.
 
+The servers have a key file, and the workers' user has only `readWrite`. Early in each batch, all
+servers are killed and started again, and then all are stopped cleanly and started again.
+
 Every write and result must equal the reference run's, and no transaction may remain open. A call
 whose error says that it can be repeated is delivered up to five times. During an outage, a case
 without a handler is not compared if one of its reads has timed out. As a control, PyMongo with a
 retry loop runs a part of the same workload.
+
+Exact data is not enough: a call that raises a server's error with budget left is wrong, even if a
+later delivery or the handler's own loop succeeds. So is a worker that ends without being killed.
+Only these limits of the manual excuse an error, and the summary counts them: a spent budget, load
+shedding, an unsafe resend that is declined, a read that times out twice, the application's own
+`maxTimeMS`, `update_many`, a command, and a client's first login. An excused case must still match
+the reference run. Cursors and `delete_many` occur only in handlers, where they need no excuse, and
+the user's own transactions do not occur. The client of `asking` has no budget, so it may raise.
 
     plans        draws the cases
     handlers     the application code under test, with `random_operations`
@@ -20,6 +31,7 @@ retry loop runs a part of the same workload.
     network      the proxy that injects them
     deployments  the servers, with their failovers, rollbacks and chunk migrations
     oracle       compares documents and results with the reference run
+    excuses      says which errors a call may raise
     cold_starts  tests the first calls of a new process, `cold_worker`
     campaign     runs the batches and supervises the workers
 

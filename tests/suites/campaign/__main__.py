@@ -77,6 +77,10 @@ def _print_summary(campaign: Campaign, reports: list[Report], minutes: float) ->
     print(f"  faults: {_format_counts(campaign.fault_counts)}")
     answers = sum((report.answers for report in reports), Counter[str]())
     print(f"  may_have_been_applied: {_format_counts(answers) or 'no errors'}")
+    excused = sum((report.excused for report in reports), Counter[str]())
+    print(f"  excused errors: {_format_counts(excused) or 'none'}")
+    missing_keys = sum(proxy.missing_keys for proxy in campaign.deployment.proxies)
+    print(f"  replies with KeyNotFound: {missing_keys}")
     # A single line, because `make campaign-long` shows the last line of each run.
     print(
         f"MongoDB {campaign.server_version}, {campaign.deployment.name}, "

@@ -39,6 +39,7 @@ _BATCH_SIZE = 2_000  # cases that are checked together
 _MIN_BATCH_SIZE = 100
 _FAULTS_PER_CASE = 1.8  # slightly below the average
 _RESUME_INTERVAL = 1.0  # the longest that a worker stays suspended, in seconds
+_RECOVERY_PERIOD = 5.0  # seconds after a restart, so that no call has to outlast two
 _GRACE_PERIOD = 5.0  # seconds for transactions to end after the workers have exited
 _OPEN_TRANSACTIONS = [
     {"$currentOp": {"allUsers": True, "idleSessions": True}},
@@ -55,6 +56,7 @@ class Campaign:
         seed: Determines the cases; see `plans.draw_plan`.
         nodes: The size of the replica set; see `ReplicaSetDeployment`.
         sharded: Whether to use a `ShardedDeployment` instead.
+        restarts: Whether each batch includes restarts of all servers.
         stall_timeout: Seconds without a line in its log after which a worker counts as stuck.
         control_share: The fraction of cases that also run on PyMongo with a retry loop.
 
@@ -68,6 +70,7 @@ class Campaign:
         *,
         nodes: int = 1,
         sharded: bool = False,
+        restarts: bool = True,
         stall_timeout: float = 60.0,
         control_share: float = 0.1,
     ) -> None:
@@ -75,6 +78,7 @@ class Campaign:
         self._seed = seed
         self._nodes = nodes
         self._is_sharded = sharded
+        self._has_restarts = restarts
         self._stall_timeout = stall_timeout
         self._control_share = control_share
         self._killed_app_names: set[str] = set()
@@ -126,7 +130,7 @@ class Campaign:
             focus=focus,
             variant=Variant.SAFERETRY,
             uri=self.deployment.uri,
-            has_failovers=bool(self.deployment.disruptions),
+            has_failovers=self._has_restarts or bool(self.deployment.disruptions),
             other_cluster_uri=self._other_cluster.uri,
             folder=str(self._folder),
             start=start,
@@ -177,8 +181,7 @@ class Campaign:
             if sessions:
                 patterns = [{"lsid": session} for session in sessions]
                 server.admin.command("killAllSessionsByPattern", patterns)
-            # No case may pass by waiting for the server to expire an abandoned transaction.
-            server.admin.command("setParameter", 1, transactionLifetimeLimitSeconds=600)
+        self._prolong_transactions()
         for variant in Variant:
             self._client.drop_database(variant.value)
         self.deployment.distribute_collections()
@@ -191,26 +194,47 @@ class Campaign:
         for log in self._folder.glob("*.log"):
             log.unlink()
 
+    def _prolong_transactions(self) -> None:
+        """No case may pass by waiting for the server to expire an abandoned transaction."""
+        for server in self.deployment.data_servers:
+            server.admin.command("setParameter", 1, transactionLifetimeLimitSeconds=600)
+
     @contextlib.contextmanager
     def _disrupting(self) -> Iterator[None]:
-        """Repeat the deployment's disruptions in the background, from the first fault on."""
+        """Disrupt the deployment in the background, from the first fault on.
+
+        The restarts of all servers come first. They end every transaction, so later ones would
+        hide those that were abandoned.
+        """
         finished = threading.Event()
         earlier_faults = self.fault_counts.total()
 
-        def repeat(disruption: Disruption) -> None:
+        def restart() -> None:
             while self.fault_counts.total() == earlier_faults and not finished.wait(0.1):
                 pass
+            for cleanly in (False, True) if self._has_restarts else ():
+                if not finished.is_set():
+                    self.deployment.restart_all(cleanly=cleanly)
+                    self.fault_counts["restarts of all servers"] += 1
+                    self._prolong_transactions()
+                    finished.wait(_RECOVERY_PERIOD)
+
+        def repeat(disruption: Disruption) -> None:
+            restarts.result()
             while not finished.is_set():
                 disruption.action()
                 finished.wait(disruption.interval)
 
         with ThreadPoolExecutor() as pool:
+            restarts = pool.submit(restart)
             results = pool.map(repeat, self.deployment.disruptions)
             try:
                 yield
             finally:
                 finished.set()
-            list(results)  # raises if a server did not come back
+            # These raise if a server did not come back.
+            restarts.result()
+            list(results)
 
     def _check_durability(self) -> None:
         self._unreplicated_successes |= find_unreplicated_successes(self._client, self._job)

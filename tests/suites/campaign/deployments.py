@@ -27,6 +27,7 @@ _MIGRATION_INTERVAL = 3.0  # seconds
 _MIGRATION_TIMEOUT = 10.0  # seconds
 _REPLICATION_LAG = 3.0  # seconds; several of the workers' socket timeouts
 _ROLLBACK_TIMEOUT = 60.0  # seconds
+_DATABASES = (*map(str, Variant), cold_worker.DATABASE)  # the workers have `readWrite` on these
 # Hashed shard keys by collection. The others stay unsharded, and some are created by a handler.
 _SHARD_KEYS = {
     "calls": "case",
@@ -45,11 +46,12 @@ class Disruption(NamedTuple):
 
 
 class Deployment(Protocol):
-    """Running servers behind fault-injecting proxies.
+    """Running servers that require a login, behind fault-injecting proxies.
 
     Attributes:
         name: Describes the topology in the summary.
         uri: The workers' connection string, which leads through the proxies.
+        proxies: Those proxies.
         client: A plain PyMongo client with all privileges.
         data_servers: Such a client for each replica set that stores data.
         disruptions: They run concurrently, and each leaves all servers running.
@@ -57,6 +59,7 @@ class Deployment(Protocol):
 
     name: str
     uri: str
+    proxies: Sequence[FaultProxy]
     client: MongoClient
     data_servers: Sequence[MongoClient]
     disruptions: Sequence[Disruption]
@@ -66,6 +69,9 @@ class Deployment(Protocol):
 
     def distribute_collections(self) -> None:
         """Lay out the empty database of the saferetry workers."""
+
+    def restart_all(self, *, cleanly: bool) -> None:
+        """End all servers with SIGTERM or SIGKILL, and start them again."""
 
 
 class ReplicaSetDeployment(Deployment):
@@ -89,7 +95,7 @@ class ReplicaSetDeployment(Deployment):
     ) -> None:
         self._fault_counts = fault_counts
         self._before_rollback = before_rollback
-        self._servers = ReplicaSet(nodes)
+        self._servers = ReplicaSet(nodes, secured=True)
         # Replace the default proxies before the replica set starts them.
         self._servers._proxies = {
             member.port: FaultProxy(member.port, folder, fault_counts)
@@ -99,17 +105,21 @@ class ReplicaSetDeployment(Deployment):
         self._outages = cycle((self._roll_back, self._step_down, self._roll_back, self._crash))
 
         self.name = f"nodes: {nodes}"
-        self.uri = _as_worker(self._servers.uri)
-        self.client = stack.enter_context(MongoClient(self._servers.uri, w="majority"))
+        self.uri = self._servers.uri
+        self.proxies = list(self._servers._proxies.values())
+        self.client = stack.enter_context(MongoClient(self._servers.admin_uri, w="majority"))
         self.data_servers = [self.client]
         self.disruptions = [Disruption(self._fail_over, _OUTAGE_INTERVAL)] if nodes > 1 else []
-        _create_worker_user(self.client)
+        self._servers.allow(*_DATABASES)
 
     def direct_uri(self) -> str:
-        return f"mongodb://127.0.0.1:{self._servers.primary().port}/?directConnection=true"
+        return self._servers.direct_uri(self._servers.primary())
 
     def distribute_collections(self) -> None:
         """Do nothing: a replica set has one place for them."""
+
+    def restart_all(self, *, cleanly: bool) -> None:
+        self._servers.restart_all(cleanly=cleanly)
 
     def _fail_over(self) -> None:
         # On a busy machine, an unplanned election or a lagging secondary can get in the way.
@@ -131,7 +141,7 @@ class ReplicaSetDeployment(Deployment):
     def _roll_back(self) -> None:
         """Let the primary get ahead of the secondaries, replace it, and see it undo its writes."""
         primary = self._servers.primary(whole=True)
-        with primary.direct() as client, ExitStack() as stack:
+        with self._servers.direct(primary) as client, ExitStack() as stack:
             # A journaled write survives the crash, so only a rollback can remove it.
             markers = client.campaign.get_collection(
                 "markers", write_concern=WriteConcern(1, j=True)
@@ -145,7 +155,7 @@ class ReplicaSetDeployment(Deployment):
             self._servers.primary()  # waits for the election
 
         def is_rolled_back() -> bool:
-            with suppress(PyMongoError), primary.direct() as client:
+            with suppress(PyMongoError), self._servers.direct(primary) as client:
                 return client.campaign.markers.find_one(marker) is None
             return False
 
@@ -171,11 +181,11 @@ class ShardedDeployment(Deployment):
         routers = self._cluster.routers
         shards = self._cluster.shards
         self._victims = cycle((routers[0], shards["b"], routers[1], shards["a"]))
-        proxies = [
+        self.proxies = [
             stack.enter_context(FaultProxy(mongos.port, folder, fault_counts, is_mongos=True))
             for mongos in routers
         ]
-        hosts = ",".join(f"127.0.0.1:{proxy.port}" for proxy in proxies)
+        hosts = ",".join(f"127.0.0.1:{proxy.port}" for proxy in self.proxies)
 
         self.name = "sharded"
         self.uri = _as_worker(f"mongodb://{hosts}/")
@@ -197,6 +207,9 @@ class ShardedDeployment(Deployment):
             namespace = f"{Variant.SAFERETRY}.{collection}"
             self.client.admin.command("shardCollection", namespace, key={key: "hashed"})
 
+    def restart_all(self, *, cleanly: bool) -> None:
+        self._cluster.restart_all(cleanly=cleanly)
+
     def _crash(self) -> None:
         server = next(self._victims)
         server.restart()
@@ -217,7 +230,7 @@ class ShardedDeployment(Deployment):
 
 
 def _create_worker_user(client: MongoClient) -> None:
-    roles = [{"role": "readWrite", "db": str(name)} for name in (*Variant, cold_worker.DATABASE)]
+    roles = [{"role": "readWrite", "db": name} for name in _DATABASES]
     client.admin.command("createUser", "worker", pwd="worker", roles=roles)
 
 

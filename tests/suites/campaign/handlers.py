@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -26,6 +27,7 @@ from pymongo.errors import BulkWriteError, DuplicateKeyError, ExecutionTimeout, 
 from saferetry import Failure
 from tests.suites.campaign.asking import Asker
 from tests.suites.campaign.awaiting import resolve
+from tests.suites.campaign.excuses import Excuse
 from tests.suites.campaign.random_operations import (
     ALL_OPERATIONS,
     RETRYABLE_OPERATIONS,
@@ -123,18 +125,22 @@ class Shop:
     sleep: Callable[[float], Any]
     rng: Callable[[], random.Random]  # returns the seeded generator of the current delivery
     asker: Asker | None  # only with saferetry
+    # Reports the error of a call that began at a monotonic time, with its excuse if it has one.
+    report_error: Callable[[BaseException, float, Excuse | None], None]
     under_faults: bool  # false in the reference run, which omits deliberate timeouts and errors
 
     def __getattr__(self, name: str) -> Any:
         return self.database[name]
 
-    async def retry_forever(self, call: Callable[[], Any]) -> None:
+    async def retry_forever(self, call: Callable[[], Any], excuse: Excuse | None = None) -> None:
         """Retry a call after any PyMongo error, as a naive application does."""
         while True:
+            started = time.monotonic()
             try:
                 await resolve(call())
                 break
-            except PyMongoError:
+            except PyMongoError as exc:
+                self.report_error(exc, started, excuse)
                 await resolve(self.sleep(0.001))
 
     def count_in(self, hot_document: int, case: int, change: dict[str, Any] | None = None) -> Any:
@@ -282,7 +288,8 @@ class Shop:
     async def repeats_a_write_to_many(self, case: int, lines: list[str]) -> None:
         await resolve(self.orders.insert_many([{"case": case, "times": 1} for _ in range(3)]))
         await self.retry_forever(
-            partial(self.orders.update_many, {"case": case}, {"$inc": {"times": 1}})
+            partial(self.orders.update_many, {"case": case}, {"$inc": {"times": 1}}),
+            Excuse.UPDATE_MANY,
         )
 
     @register(modes=[CLIENT_ONLY])
@@ -319,9 +326,12 @@ class Shop:
     async def announce(self, case: int) -> None:
         """Write a document through another client; the handler that runs next must see it."""
         change = {"$set": {"text": "new"}}
-        await self.retry_forever(
-            partial(self.via_other_client.announced.update_one, {"_id": case}, change, upsert=True)
-        )
+        announced = self.via_other_client.announced
+        while True:  # that client is PyMongo's, so its errors are not reported
+            with suppress(PyMongoError):
+                await resolve(announced.update_one({"_id": case}, change, upsert=True))
+                return
+            await resolve(self.sleep(0.001))
 
     @register(before=announce)
     async def reads_what_was_just_written(self, case: int, lines: list[str]) -> Any:

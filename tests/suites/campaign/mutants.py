@@ -200,7 +200,8 @@ def main() -> int:
         selected = [mutant for mutant in selected if mutant.apply()[0] in changed]
     verdicts: Counter[str] = Counter()
     started = time.monotonic()
-    with Campaign(_SEED, stall_timeout=_STALL_TIMEOUT, control_share=0) as campaign:
+    # Without restarts, which would count as stalls and end the transactions that a mutant abandons.
+    with Campaign(_SEED, restarts=False, stall_timeout=_STALL_TIMEOUT, control_share=0) as campaign:
         test = partial(judge, campaign=campaign)
         # These come first and alone: on a busy machine, a stalled worker would count as a kill.
         verdicts.update(test(mutant) for mutant in selected if mutant.needs_campaign)

@@ -30,7 +30,9 @@ from tests.suites.campaign.plans import (
 
 _REPLY_DELAY = 0.2  # seconds
 _REFUSAL_PERIOD = 0.3  # seconds during which every other new connection is closed
-_COLD_START_APP_NAME = b"cold start "
+# A client that has never logged in rightly takes a rejection for a wrong password. The members and
+# the campaign's own clients, which log in as `__system`, are not under test.
+_SPARED_LOGINS = (b"cold start ", b"__system")
 
 _HEADER = struct.Struct("<iiii")  # messageLength, requestID, responseTo, opCode
 _OP_MSG = 2013
@@ -63,11 +65,15 @@ class FaultProxy:
             "KIND [CODE] PID" to a file that is named after the command's request id.
         fault_counts: Incremented for each injected fault.
         is_mongos: Whether the target is a mongos instead.
+
+    Attributes:
+        missing_keys: How often the server has answered `KeyNotFound`, as it can after a restart.
     """
 
     def __init__(
         self, target_port: int, folder: Path, fault_counts: Counter[str], *, is_mongos: bool = False
     ) -> None:
+        self.missing_keys = 0
         self._is_mongos = is_mongos
         self._target_port = target_port
         self._folder = folder
@@ -118,13 +124,12 @@ class FaultProxy:
         pending: _PendingFaults,
         errors: _PendingErrors,
     ) -> None:
-        is_cold_start = False
+        is_spared = False
         while message := await read_message(requests):
-            # A client that has never logged in rightly takes a rejection for a wrong password.
-            is_cold_start = is_cold_start or _COLD_START_APP_NAME in message
+            is_spared = is_spared or any(name in message for name in _SPARED_LOGINS)
             _, request_id, _, _ = _HEADER.unpack_from(message)
             is_login = message.startswith(b"saslContinue\0", _COMMAND_NAME_OFFSET)
-            if is_login and self._logins_to_reject and not is_cold_start:
+            if is_login and self._logins_to_reject and not is_spared:
                 self._logins_to_reject -= 1
                 self._fault_counts["authentication failed"] += 1
                 client.write(_encode_reply(request_id, _AUTHENTICATION_ERROR))
@@ -164,6 +169,7 @@ class FaultProxy:
     ) -> None:
         while message := await read_message(replies):
             _, _, response_to, _ = _HEADER.unpack_from(message)
+            self.missing_keys += b"KeyNotFound\0" in message
             if response_to in pending:
                 kind, pid = pending.pop(response_to)
                 await self._inject_before_reply(kind, pid)

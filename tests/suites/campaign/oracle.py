@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -17,6 +16,7 @@ from pymongo.errors import PyMongoError
 from pymongo.read_concern import ReadConcern
 
 from tests.suites.campaign import asking
+from tests.suites.campaign.excuses import are_notes_of_a_read
 from tests.suites.campaign.jobs import Event, Job, Variant, read_log
 from tests.suites.campaign.plans import Plan, draw_plan
 
@@ -32,6 +32,7 @@ class Report:
         cases: How many cases ran.
         outcome_counts: How many calls returned, raised or were redelivered, by error name.
         answers: How often `may_have_been_applied` said what, and whether the write was stored.
+        excused: How many calls raised a server's error, by their `Excuse`.
         calls_beside_queue: How many calls wrote a hot document while others of their process
             waited for a turn.
         failed_cases: A description of each failure, by case number.
@@ -44,6 +45,7 @@ class Report:
     cases: int = 0
     outcome_counts: Counter[str] = field(default_factory=Counter)
     answers: Counter[str] = field(default_factory=Counter)
+    excused: Counter[str] = field(default_factory=Counter)
     calls_beside_queue: int = 0
     failed_cases: dict[int, str] = field(default_factory=dict)
     abandoned_transactions: list[str] = field(default_factory=list)
@@ -72,10 +74,7 @@ class Outcome:
 
     @property
     def is_read_timeout(self) -> bool:
-        """Whether a read timed out. The note of a write says more, about its effect."""
-        return self.value == "NetworkTimeout" and any(
-            re.fullmatch(r"saferetry: retried for [\d.]+ s\.", note) for note in self.details
-        )
+        return self.value == "NetworkTimeout" and are_notes_of_a_read(self.details)
 
 
 def compare_with_reference(client: MongoClient, job: Job) -> Report:
@@ -101,7 +100,21 @@ def compare_with_reference(client: MongoClient, job: Job) -> Report:
         if problem:
             report.failed_cases[case] = _describe(plan, problem)
     _check_answers(client, job, report)
+    check_excuses(job, report)
     return report
+
+
+def check_excuses(job: Job, report: Report) -> None:
+    """Add each call that has raised a server's error without an excuse to the failures."""
+    for event, case, *details in _read_lines(job.folder, job.variant):
+        if event != Event.GAVE_UP:
+            continue
+        excuse, error = details
+        if excuse:
+            report.excused[excuse] += 1
+        else:
+            problem = f"a call with budget left raised {error}"
+            report.failed_cases[case] = _describe(draw_plan(job.seed, case, job.focus), problem)
 
 
 def _check_answers(client: MongoClient, job: Job, report: Report) -> None:
@@ -200,7 +213,7 @@ def _read_outcomes(folder: str, variant: str) -> defaultdict[int, list[Outcome]]
     """Return the outcomes that the workers of one variant logged, by case number."""
     outcomes = defaultdict(list)
     for event, case, value, *details in _read_lines(folder, variant):
-        if event not in (Event.INJECTED, Event.QUEUED, Event.ASKED):
+        if event not in (Event.INJECTED, Event.QUEUED, Event.ASKED, Event.GAVE_UP):
             outcomes[case].append(Outcome(event, value, details))
     return outcomes
 

@@ -20,6 +20,7 @@ def test_random_handlers_under_random_faults_match_the_reference_run() -> None:
     assert report.cold_starts == 10
     assert report.failed_cold_starts == []
     assert campaign.fault_counts.total() > 200
+    assert campaign.fault_counts["restarts of all servers"] == 2
     assert report.calls_beside_queue > 10
     assert report.answers["False for an absent write"] > 0
     assert report.answers["True for a stored write"] + report.answers["True for an absent write"]

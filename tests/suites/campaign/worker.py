@@ -6,7 +6,6 @@ Started by the campaign as `python -m tests.suites.campaign.worker JOB_AS_JSON`.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ctypes
 import faulthandler
 import json
@@ -27,7 +26,7 @@ import gridfs
 import mongoengine
 import pymongo
 from pymongo import common
-from pymongo.errors import ConnectionFailure, PyMongoError
+from pymongo.errors import ConnectionFailure
 
 import saferetry
 from saferetry.errors import may_have_been_applied
@@ -39,6 +38,7 @@ from tests.suites.campaign.delivery import (
     InterruptedHandlerError,
     current_delivery,
 )
+from tests.suites.campaign.excuses import Excuse, find_excuse, server_errors
 from tests.suites.campaign.handlers import (
     ASYNC,
     HANDLERS,
@@ -108,10 +108,7 @@ class Worker:
 
     async def _log_in(self) -> None:
         """Log in once: until then, a client takes an injected rejection for a wrong password."""
-        while True:
-            with contextlib.suppress(PyMongoError):
-                await resolve(self._shop.database.orders.find_one())
-                return
+        await self._shop.retry_forever(self._shop.database.orders.find_one, Excuse.FIRST_LOGIN)
 
     def _run_threads(self) -> None:
         run_sync(self._log_in())
@@ -121,10 +118,8 @@ class Worker:
 
     async def _run_tasks(self) -> None:
         await self._log_in()
-        while True:
-            with contextlib.suppress(PyMongoError):
-                await beanie.init_beanie(database=self._shop.database, document_models=[Parcel])
-                break
+        initialize = partial(beanie.init_beanie, self._shop.database, document_models=[Parcel])
+        await self._shop.retry_forever(initialize, Excuse.COMMAND)
         await asyncio.gather(*(self._consume() for _ in range(_CONCURRENCY)))
         background_tasks = asyncio.all_tasks() - {asyncio.current_task()}
         if background_tasks:
@@ -153,6 +148,7 @@ class Worker:
                 result = await resolve(run(partial(handler, plan.number, lines)))
             except (Exception, InterruptedHandlerError) as exc:  # noqa: BLE001 - logged
                 name = type(exc).__name__
+                self._report_error(exc, started)
                 if self._app and plan.is_decorated:
                     answer = may_have_been_applied(exc)
                     self._log.write(Event.ASKED, plan.number, answer, None, repr(exc)[:300])
@@ -167,6 +163,25 @@ class Worker:
             else:
                 self._log.write(Event.RETURNED, plan.number, result)
             return
+
+    def _report_error(self, exc: BaseException, started: float, excuse: Excuse | None = None):
+        """Log the server's errors with which a call of saferetry has ended, for the oracle."""
+        if not self._app:
+            return
+        delivery = current_delivery.get()
+        case = delivery.plan.number if delivery else None
+        is_decorated = bool(delivery and delivery.plan.is_decorated)
+        seconds = time.monotonic() - started
+        for error in server_errors(exc):
+            reason = excuse or find_excuse(error, seconds, is_decorated=is_decorated)
+            description = f"{error!r:.300} {getattr(error, '__notes__', '')} after {seconds:.1f} s"
+            self._log.write(Event.GAVE_UP, case, reason, description)
+
+    def _report_caught_error(self, exc: BaseException, started: float, excuse: Excuse | None):
+        """Inside a decorated handler, an error only ends one attempt of the call."""
+        delivery = current_delivery.get()
+        if not (delivery and delivery.plan.is_decorated):
+            self._report_error(exc, started, excuse)
 
     def _client_class(self, library):
         return library.AsyncMongoClient if self._is_async else library.MongoClient
@@ -206,6 +221,7 @@ class Worker:
             sleep=sleep,
             rng=lambda: current_delivery.get().rng,
             asker=self._create_asker(sleep) if self._app else None,
+            report_error=self._report_caught_error,
             under_faults=self._under_faults,
         )
 
