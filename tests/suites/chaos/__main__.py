@@ -2,6 +2,7 @@
 
 import argparse
 import itertools
+import logging
 import sys
 
 from tests.suites.chaos.deployment import run_consumers
@@ -19,6 +20,8 @@ def main() -> int:
         "--shutdown-timeout", type=float, default=SHUTDOWN_TIMEOUT, help="2 makes the run fail"
     )
     args = parser.parse_args()
+    # The callers in this process would warn of each outage. The report lists their errors.
+    logging.getLogger("saferetry").setLevel(logging.ERROR)
     passed = True
     for mode, protocol in itertools.product(args.modes, args.protocols):
         report, rollout = run_consumers(

@@ -1,17 +1,22 @@
 """The consumer's chaos run, on three Apache Kafka brokers and a replica set of three.
 
-Three workers share six partitions. Each consumer mode runs with both group protocols, and messages
-flow throughout these faults:
+The set has a key file, and the service's user has only `readWrite`. Three workers share six
+partitions. Each consumer mode runs with both group protocols, and messages flow throughout these
+faults:
 
 1. A rolling deployment stops each worker during a handler that outlasts the session timeout.
 2. A worker gets SIGKILL in a transaction.
 3. Each broker is restarted in turn, and then one is killed.
-4. MongoDB's primary is killed.
+4. MongoDB's primary is killed. Then all members are killed, and then all are stopped cleanly.
 5. A worker gets SIGSTOP in a transaction, and continues after others have taken its partitions.
 
 Every message must take effect once and in order, no worker may exit, and no partition may stand
 still for 55 seconds. During the deployment, no message may even reach the handlers of two
-processes.
+processes. A worker that exits is replaced so that the run can go on, but the run has failed.
+
+During MongoDB's faults, `callers` also makes plain calls and calls handlers, and none may raise. No
+error is excused. The manual's limits are avoided instead: there is no `update_many`, `delete_many`,
+cursor, command or transaction of the user's own, no resend is unsafe, and no server sheds load.
 
 Under KIP-848, librdkafka drops an assignment that takes longer than the heartbeat interval, so this
 run needs an otherwise idle machine, and its slice uses the classic protocol. Plain consumers on
@@ -60,18 +65,25 @@ def run_consumers(
     with (
         TemporaryDirectory(prefix="saferetry-chaos-") as folder,
         Broker(cluster) as kafka,
-        ReplicaSet(proxied=False) as servers,
-        MongoClient[Any](servers.uri, w="majority") as client,
+        ReplicaSet(proxied=False, secured=True) as servers,
+        MongoClient[Any](servers.admin_uri, w="majority") as client,
     ):
         workload = Service(mode, settings, servers.uri, client, Path(folder))
         workload.shutdown_timeout = shutdown_timeout
+        servers.allow(workload.name)
+        database = client[workload.name]
+        mongodb_faults = [
+            partial(faults.kill_primary, servers),
+            partial(faults.restart_all_members, servers, cleanly=False),
+            partial(faults.restart_all_members, servers, cleanly=True),
+        ]
         rollout = Rollout(handler_seconds)
         schedule = [
             rollout,  # first, so that no aftermath of another fault is blamed on it
             faults.kill_consumer,
             *faults.rolling_restart(cluster),
             partial(faults.kill_broker, cluster),
-            partial(faults.kill_primary, servers),
+            *(partial(faults.under_calls, each, servers.uri, database) for each in mongodb_faults),
             faults.suspend_consumer,
         ]
         report = Harness(kafka, workload, Path(folder)).run(messages, schedule)

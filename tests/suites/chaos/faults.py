@@ -8,6 +8,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 
+from pymongo.database import Database
+
+from tests.suites.chaos.callers import Callers
 from tests.suites.chaos.harness import Fault, Harness, StallError
 from tests.support.kraft import KraftCluster, KraftNode
 from tests.support.replica_set import ReplicaSet
@@ -45,6 +48,25 @@ def kill_primary(servers: ReplicaSet, run: Harness) -> str:
     run.wait_until_flowing()
     primary.restart()
     return "MongoDB primary killed"
+
+
+def restart_all_members(servers: ReplicaSet, run: Harness, *, cleanly: bool) -> str:
+    """Stop or kill all members of the replica set, and start them again."""
+    with run.traffic.outage():
+        servers.restart_all(cleanly=cleanly)
+    return f"all MongoDB members {'stopped' if cleanly else 'killed'}"
+
+
+def under_calls(fault: Fault, uri: str, database: Database, run: Harness) -> str:
+    """Cause a fault while an application calls MongoDB. None of its calls may raise.
+
+    The workers cannot show that, because a consumer repeats a message whose call has raised.
+    """
+    callers = Callers(uri, database)
+    with callers.running():
+        description = fault(run)
+    run.errors += [f"{description}: {problem}" for problem in callers.problems()]
+    return f"{description}, under {callers.calls} calls ({callers.missing_keys})"
 
 
 def kill_broker(cluster: KraftCluster, run: Harness) -> str:

@@ -86,7 +86,7 @@ class Strike:
 
 @dataclass(frozen=True)
 class Report:
-    """The outcome of a run. `errors` describes stalls, exits and omissions."""
+    """The outcome of a run. `errors` describes stalls, exits, failed calls and omissions."""
 
     messages: int
     damage: Damage
@@ -95,11 +95,11 @@ class Report:
 
     @property
     def passed(self) -> bool:
-        """Whether each message took effect once and in order, and no consumer exited or stalled."""
+        """Whether each message took effect once and in order, and nothing else went wrong."""
         return not self.damage and not self.errors
 
     def __str__(self) -> str:
-        summary = f"{self.messages} messages: {self.damage}, {len(self.errors)} exits or stalls"
+        summary = f"{self.messages} messages: {self.damage}, {len(self.errors)} other errors"
         return "\n  ".join([summary, *map(str, self.strikes), *self.errors])
 
 
@@ -115,6 +115,7 @@ class Harness:
         self.kafka = kafka
         self.workload = workload
         self.folder = folder
+        self.errors: list[str] = []  # what faults have found wrong
         self.fleet = Fleet(folder, workload.command)
         self.traffic = Traffic(kafka.address, workload.name, _PARTITIONS, workload.progress)
 
@@ -134,7 +135,7 @@ class Harness:
                 stalls.append(str(exc))
         produced = self.traffic.produced
         damage = self.workload.verify(produced)
-        errors = [*stalls, *self.fleet.errors, *self.workload.omissions()]
+        errors = [*stalls, *self.fleet.errors, *self.errors, *self.workload.omissions()]
         return Report(produced.total(), damage, strikes, errors)
 
     def wait_until(self, condition: Callable[[], object], goal: str) -> None:

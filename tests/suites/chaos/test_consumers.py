@@ -1,5 +1,6 @@
 """A slice of `make chaos`, with all its faults, and checks that it would notice damage."""
 
+import sys
 from collections import Counter
 from unittest.mock import Mock
 
@@ -7,11 +8,13 @@ import pytest
 from pymongo import WriteConcern
 
 from tests.suites.chaos.deployment import run_consumers
+from tests.suites.chaos.fleet import Fleet
 from tests.suites.chaos.harness import Damage, Harness
 from tests.suites.chaos.modes import BUFFERED, write_unread
 from tests.suites.chaos.numbering import Numbering
 from tests.suites.chaos.rollout import Repeats, Rollout, RolloutReport, Service, count_repeats
 from tests.suites.chaos.service import BODIES
+from tests.support import eventually
 
 
 @pytest.mark.slice
@@ -40,6 +43,15 @@ def test_a_shutdown_timeout_shorter_than_the_handler_is_noticed(kafka, mongod, a
     assert (outcome.exit_statuses, outcome.in_flight) == ([3], 1), str(report)
     assert outcome.repeats.by_deployment
     admin.drop_database(workload.name)
+
+
+def test_a_worker_that_ends_by_itself_is_an_error_although_it_is_replaced(tmp_path):
+    programs = iter(["pass", "import signal; signal.pause()"])
+    fleet = Fleet(tmp_path, lambda _: [sys.executable, "-c", next(programs)])
+    with fleet.running(1):
+        [first] = fleet.members.values()
+        eventually(lambda: first.exit_status is not None)
+    assert fleet.errors == ["exit status 0:\n"]
 
 
 def test_a_repeated_body_is_attributed_to_its_cause(tmp_path):
