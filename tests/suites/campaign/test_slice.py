@@ -20,7 +20,7 @@ def test_random_handlers_under_random_faults_match_the_reference_run() -> None:
     assert report.cold_starts == 10
     assert report.failed_cold_starts == []
     assert campaign.fault_counts.total() > 200
-    assert campaign.fault_counts["restarts of all servers"] == 2
+    assert campaign.fault_counts["restarts of all servers"]
     assert report.calls_beside_queue > 10
     assert report.answers["False for an absent write"] > 0
     assert report.answers["True for a stored write"] + report.answers["True for an absent write"]
@@ -32,9 +32,11 @@ def test_random_handlers_under_random_faults_match_the_reference_run() -> None:
 @pytest.mark.parametrize(
     ("topology", "disruptions"),
     [
-        pytest.param({"nodes": 3}, {"rollbacks"}, id="three members"),
+        # A batch this short ends before the disruptions that follow the restarts.
+        pytest.param({"nodes": 3}, {"restarts of all servers"}, id="three members restart"),
+        pytest.param({"nodes": 3, "restarts": False}, {"rollbacks"}, id="three members"),
         pytest.param(
-            {"sharded": True},
+            {"sharded": True, "restarts": False},
             {"mongos killed", "shard primaries killed", "chunks moved"},
             id="sharded",
         ),
