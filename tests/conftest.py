@@ -135,8 +135,9 @@ def reset_log_level() -> None:
 @pytest.fixture(autouse=True)
 def reset_warning_limits() -> None:
     """Keep the warnings of earlier tests from demoting those of this one."""
-    log_limit.OVERDUE_CALLS.reset()
-    log_limit.TRANSIENT_FAILURES.reset()
+    for limit in vars(log_limit).values():
+        if isinstance(limit, log_limit.WarningLimit):
+            limit.reset()
 
 
 @pytest.fixture(autouse=True)

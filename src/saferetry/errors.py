@@ -136,7 +136,11 @@ class DriverMismatchError(SafeRetryError):
 
 
 class RetryRefusedError(SafeRetryError):
-    """A bulk or multi-document write that may have taken effect was repeated. Nothing was sent."""
+    """A bulk or multi-document write that may have taken effect was repeated. Nothing was sent.
+
+    Let it end your retry loop, because each further try repeats the loop's other writes. The
+    earlier write may have changed all of its documents, some or none.
+    """
 
     # Only the deprecated API of release 0.1 fills these.
     writes: tuple[object, ...] = ()

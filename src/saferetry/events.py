@@ -14,7 +14,7 @@ from pymongo.errors import OperationFailure
 
 from saferetry._base.error_codes import classify, error_name
 from saferetry._base.error_details import exc_info_of, with_reason
-from saferetry._base.log_limit import TRANSIENT_FAILURES
+from saferetry._base.log_limit import REFUSALS, TRANSIENT_FAILURES
 from saferetry._base.unlogged import is_logged
 
 __all__ = ["Callback", "Event", "Kind", "listen"]
@@ -132,6 +132,9 @@ def emit(
         level = _LOG_LEVELS.get(kind, logging.WARNING)
         if kind in ("gave_up", "failed") and classify(exc).may_pass:
             level, remark = TRANSIENT_FAILURES.admit()
+            cause += remark
+        elif kind == "refused":
+            level, remark = REFUSALS.admit()
             cause += remark
         subject = handler or app
         if is_logged(kind):

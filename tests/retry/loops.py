@@ -47,6 +47,11 @@ def claim(query):
     return lambda c: c.bulk_write([UpdateOne(query, {"$set": {"state": "run"}})])
 
 
+def reports_in(caplog):
+    """Return the warnings that a write may have been a retry."""
+    return [message for message in caplog.messages if "may have been applied twice" in message]
+
+
 def outcome_of_loop(store, write, *, loses_reply=True):
     """Lose the replies to a first try, and describe the second in the manual's words."""
 

@@ -51,6 +51,8 @@ class WarningLimit:
         return (logging.WARNING if self._count < MAX_WARNINGS else logging.INFO), ""
 
 
-# For the whole process.
+# For the whole process. Each kind has its own, so that none can hide another.
 OVERDUE_CALLS = WarningLimit()
 TRANSIENT_FAILURES = WarningLimit()
+REFUSALS = WarningLimit()
+POSSIBLE_RETRIES = WarningLimit()

@@ -12,7 +12,7 @@ from pymongo.synchronous.mongo_client import MongoClient
 
 from saferetry._base.signatures import signature_of
 from saferetry._driver.backend import is_async
-from saferetry._driver.binding import AmbientTransaction
+from saferetry._driver.binding import AmbientTransaction, current_transaction
 from saferetry._driver.operation import WRITE_COMMANDS, Operation
 from saferetry._driver.types import AnyClient
 
@@ -23,6 +23,12 @@ Watcher = Callable[[Operation], AbstractContextManager[None]]
 left_transactions: ContextVar[tuple[AmbientTransaction, ...]] = ContextVar(
     "saferetry_left_transactions", default=()
 )
+
+
+def is_in_handler() -> bool:
+    """Return whether a handler waits for the running code, inside its transaction or outside."""
+    transactions = (current_transaction.get(), *left_transactions.get())
+    return any(each is not None and not each.has_ended for each in transactions)
 
 
 def watch_outside_writes(watch: Watcher) -> None:

@@ -1,0 +1,259 @@
+"""Recognizes a possible retry of an `update_many` or `delete_many`, without judging its update.
+
+After such a write has ended with an unknown outcome, a possible retry is the same caller's write of
+that kind with the same collection and filter. Ranges count as the same if they overlap, because a
+loop may compute them from the clock. That write may just as well be new work, so it is refused only
+under `refuse_repeats`, and otherwise reported.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import logging
+import threading
+from bisect import bisect_left, insort
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from operator import attrgetter
+from typing import Any, NamedTuple, TypeAlias
+from uuid import UUID
+
+from bson import DatetimeMS, ObjectId, Timestamp
+from bson.codec_options import CodecOptions
+
+from saferetry._base import clock, own_collections
+from saferetry._base.log_limit import POSSIBLE_RETRIES
+from saferetry._driver.bulk import Namespace, WriteOperation
+from saferetry._retry.guard.caller import Caller
+from saferetry._retry.guard.write_analysis import in_utc, is_multi
+from saferetry._retry.guard.write_comparison import digest_of_filters
+from saferetry._retry.resend.effects import COMPARISONS
+
+REFUSAL_WINDOW = 60.0  # seconds; an application's retry loop comes back sooner
+
+_WARNING = (
+    "%s: a multi-document write has the filter of an earlier one whose outcome is unknown. If it "
+    "is a retry, it may have been applied twice: check the data. To make a retry safe, write in a "
+    "handler, with @app.once. If a second run is harmless, write inside "
+    "`with saferetry.repeatable():`"
+)
+
+_OWN_COLLECTIONS = frozenset(each.name for each in own_collections.ALL)
+_ASSIGNING_OPERATORS = frozenset(
+    {"$set", "$setOnInsert", "$unset", "$min", "$max", "$currentDate", "$pull", "$pullAll"}
+)
+# A comparison matches only values of its bound's type. Any other bound counts as a plain value.
+_BOUND_TYPES: tuple[Any, ...] = (
+    int | float,
+    str,
+    dt.datetime,
+    DatetimeMS,
+    ObjectId,
+    Timestamp,
+    UUID,
+)
+_EXCLUSIVE = {"$gt": 1, "$lt": -1}  # such a bound sorts just after, or just before, its value
+
+_Path: TypeAlias = tuple[str | int, ...]
+
+_log = logging.getLogger("saferetry")
+
+
+class _Range(NamedTuple):
+    """The values that a field may have. Both ends are included, and the defaults are infinite."""
+
+    low: tuple[Any, ...] = (-1,)
+    high: tuple[Any, ...] = (1,)
+
+    def narrowed(self, operator: str, value: object) -> _Range:
+        """Return the part that also satisfies a comparison."""
+        bound = (0, in_utc(value), _EXCLUSIVE.get(operator, 0))
+        if operator in ("$gt", "$gte"):
+            return _Range(max(self.low, bound), self.high)
+        return _Range(self.low, min(self.high, bound))
+
+    def overlaps(self, other: _Range) -> bool:
+        """Return whether a value can be in both."""
+        return self.low <= other.high and other.low <= self.high
+
+
+@dataclass(slots=True, eq=False)
+class Failure:
+    """A multi-document statement whose outcome is unknown. The times are monotonic.
+
+    Attributes:
+        ranges: those of its filter; at least one.
+        high: the end of the first.
+        servers: those of its client.
+        caller: the thread or task that has sent it.
+        refuses_until: until when `refuse_repeats` refuses the calls that begin.
+        reports_until: until when such a call is reported. A refusal postpones that, so that the
+            try which finally gets through is not missed.
+        was_reported: whether it has caused its one warning.
+    """
+
+    ranges: tuple[_Range, ...]
+    high: tuple[Any, ...]
+    servers: frozenset[object]
+    caller: Caller
+    refuses_until: float
+    reports_until: float
+    was_reported: bool = False
+
+
+# By collection, then by the kind of write and its filter without the bounds, and sorted by `high`.
+Failures: TypeAlias = dict[Namespace, dict[object, list[Failure]]]
+_HIGH = attrgetter("high")
+
+
+class _Memory(threading.local):
+    """A thread's failures. A call keeps those that it found at its start, even if it waits long.
+
+    Expired failures are therefore dropped by replacing the dictionary, and never from within it.
+    """
+
+    def __init__(self) -> None:
+        self.failures: Failures = {}
+        self._swept = clock.monotonic()
+
+    def sweep(self) -> None:
+        """Forget what has expired, at most once a minute."""
+        now = clock.monotonic()
+        if now - self._swept < REFUSAL_WINDOW:
+            return
+        kept: Failures = {}
+        for namespace, by_filter in self.failures.items():
+            for key, failures in by_filter.items():
+                if recent := [each for each in failures if now < each.reports_until]:
+                    kept.setdefault(namespace, {})[key] = recent
+        self.failures, self._swept = kept, now
+
+
+memory = _Memory()
+
+
+def remember(
+    writes: Iterable[WriteOperation], codec: CodecOptions[Any], servers: frozenset[object]
+) -> None:
+    """Record the multi-document statements of a write whose outcome is unknown."""
+    memory.sweep()
+    expires = clock.monotonic() + REFUSAL_WINDOW
+    caller = Caller()
+    for write in filter(is_multi, writes):
+        if write.namespace.collection not in _OWN_COLLECTIONS:  # those are safe to repeat
+            key, ranges = _describe(write, codec)
+            failures = memory.failures.setdefault(write.namespace, {}).setdefault(key, [])
+            failure = Failure(ranges, ranges[0].high, servers, caller, expires, expires)
+            insort(failures, failure, key=_HIGH)
+
+
+def find(
+    failures: Failures,
+    writes: Iterable[WriteOperation],
+    codec: CodecOptions[Any],
+    servers: frozenset[object],
+    began: float,
+) -> Iterator[tuple[WriteOperation, Failure]]:
+    """Yield each statement that may be a retry, with the failure that it may repeat.
+
+    Args:
+        failures: the memory's, as of the call's start.
+        writes: the call's statements.
+        codec: the options with which they are encoded.
+        servers: those of its client.
+        began: the monotonic time of its start.
+    """
+    for write in writes:
+        if write.namespace not in failures or not is_multi(write):
+            continue
+        key, ranges = _describe(write, codec)
+        candidates = failures[write.namespace].get(key, [])
+        # A job that works through ranges has left the failed ones behind.
+        for failure in candidates[bisect_left(candidates, ranges[0].low, key=_HIGH) :]:
+            if (
+                began < failure.reports_until
+                and all(map(_Range.overlaps, ranges, failure.ranges))
+                and failure.caller.is_current
+                and not failure.servers.isdisjoint(servers)
+            ):
+                yield write, failure
+
+
+def report(retries: Iterable[tuple[WriteOperation, Failure]]) -> None:
+    """Warn of possible retries that have been sent, unless they only assign or delete."""
+    namespaces = set()
+    for write, failure in retries:
+        if not (failure.was_reported or _only_assigns(write)):
+            failure.was_reported = True
+            namespaces.add(".".join(write.namespace))
+    if namespaces:
+        level, remark = POSSIBLE_RETRIES.admit()
+        _log.log(level, _WARNING + remark, " ".join(sorted(namespaces)))
+
+
+def _describe(write: WriteOperation, codec: CodecOptions[Any]) -> tuple[object, tuple[_Range, ...]]:
+    """Return what a statement's retry has in common with it, and the ranges of its filter."""
+    ranges: dict[_Path, _Range] = {}
+    try:
+        rest = _without_bounds(write.statement["q"], (), ranges)
+    except RecursionError:  # the driver cannot encode it either
+        rest, ranges = None, {}
+    if not all(each.overlaps(each) for each in ranges.values()):
+        rest, ranges = write.statement["q"], {}  # it can still match an array, or cause an upsert
+    digest = digest_of_filters([write._replace(statement={"q": rest})], codec)
+    return (write.kind, digest, *ranges), tuple(ranges.values()) or (_Range(),)
+
+
+def _without_bounds(query: object, path: _Path, ranges: dict[_Path, _Range]) -> object:
+    """Move a filter's bounds into `ranges`, by their place in the filter and their type."""
+    if not isinstance(query, Mapping):
+        return query
+    rest: dict[str, object] = {}
+    for name, value in query.items():
+        if name in COMPARISONS and (kind := _kind_of_bound(value)) is not None:
+            ranges[*path, kind] = ranges.get((*path, kind), _Range()).narrowed(name, value)
+        elif name in ("$and", "$or", "$nor") and isinstance(value, list | tuple):
+            # The clauses of `$and` narrow one range, which is how Django writes it.
+            rest[name] = [
+                _without_bounds(clause, path if name == "$and" else (*path, name, index), ranges)
+                for index, clause in enumerate(value)
+            ]
+        else:
+            rest[name] = _without_bounds(value, (*path, name), ranges)
+    return rest
+
+
+def _kind_of_bound(value: object) -> int | None:
+    return next((index for index, kind in enumerate(_BOUND_TYPES) if isinstance(value, kind)), None)
+
+
+def _only_assigns(write: WriteOperation) -> bool:
+    """Return whether a statement only deletes, or stores constants in fields that it names."""
+    if write.kind == "delete":
+        return True
+    update = write.statement["u"]
+    if write.statement.get("upsert"):
+        return False
+    if isinstance(update, Mapping):
+        return all(
+            operator in _ASSIGNING_OPERATORS
+            and isinstance(fields, Mapping)
+            and not any(".$" in str(name) for name in fields)
+            for operator, fields in update.items()
+        )
+    return all(
+        isinstance(stage, Mapping)
+        and stage.keys() <= {"$set", "$addFields", "$unset"}
+        and all(map(_is_constant, stage.values()))
+        for stage in update
+    )
+
+
+def _is_constant(expression: object) -> bool:
+    """Return whether a pipeline's expression has neither a field nor an operator."""
+    if isinstance(expression, Mapping):
+        return "$literal" in expression or all(map(_is_constant, expression.items()))
+    if isinstance(expression, list | tuple):
+        return all(map(_is_constant, expression))
+    is_reference = isinstance(expression, str) and expression.startswith("$")
+    return not is_reference or expression in ("$$NOW", "$$REMOVE")
