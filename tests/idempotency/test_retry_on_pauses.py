@@ -1,10 +1,12 @@
 """`retry_on` repeats a call quickly at first, and then about once a second."""
 
+import time
 from contextlib import suppress
 from itertools import pairwise
 
 import pytest
 
+from tests.support import PATIENCE
 from tests.support.driving import done
 
 
@@ -52,6 +54,7 @@ async def test_callers_own_timeout_leaves_room_for_a_try_after_a_recovery(tries,
     assert seconds_down <= times[-1] < 10
 
 
-async def test_pauses_shrink_before_a_deadline(tries):
-    times = await tries(seconds_down=8.9, timeout=10)
-    assert 8.9 <= times[-1] < 9.5
+async def test_pauses_shrink_before_a_deadline(tries, driven_clock):
+    driven_clock.now = time.monotonic() + PATIENCE  # the driver reads the deadline too
+    times = await tries(seconds_down=8.8, timeout=10)
+    assert 8.8 <= times[-1] < 9.5

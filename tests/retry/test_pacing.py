@@ -28,6 +28,7 @@ __all__ = ["crowd", "service"]
 
 INCREMENT = {"$inc": {"n": 1}}
 LONG_MS = 600_000
+PATIENCE_MS = int(1000 * PATIENCE)
 
 
 @pytest.fixture
@@ -240,7 +241,7 @@ async def test_repeats_wait_between_their_lookups_of_a_running_copy(service, cro
 
 @pytest.mark.parametrize("is_handler", [False, True], ids=["operation", "statement"])
 async def test_call_that_gets_a_connection_resumes_others_before_its_command_ends(
-    service, crowd, increment, is_handler
+    service, crowd, increment, monkeypatch, is_handler
 ):
     async def insert(key):
         if key == "slow":
@@ -248,7 +249,9 @@ async def test_call_that_gets_a_connection_resumes_others_before_its_command_end
         await service.insert(key, key)
 
     slow_call = service.once()(insert) if is_handler else insert
-    service.connect(socketTimeoutMS=0)
+    limit = 2 * PATIENCE_MS  # so that no last try comes first
+    monkeypatch.setenv("SAFERETRY_RETRY_MS", str(limit))
+    service.connect(socketTimeoutMS=0, serverSelectionTimeoutMS=limit, handler_retry_ms=limit)
     await done(slow_call("first"))
     may_begin = []
 
@@ -280,15 +283,15 @@ async def test_call_that_gets_a_connection_resumes_others_before_its_command_end
         await crowd.run(call, direct, calls=4)
 
 
-@pytest.mark.parametrize("kind", ["operation", "session", "handler"])
+@pytest.mark.parametrize("kind", ["operation", "session", "lookup"])
 async def test_closing_the_client_ends_the_paced_calls(service, crowd, kind):
-    service.connect(timeoutMS=LONG_MS)
+    service.connect(timeoutMS=2 * PATIENCE_MS)
 
     async def read(key):
         session = service.client.start_session() if kind == "session" else None
         await done(service.db.c.find_one(session=session))
 
-    work = service.once()(read) if kind == "handler" else read
+    work = service.once()(read) if kind == "lookup" else read
 
     async def call(number):
         with pytest.raises(InvalidOperation):
@@ -301,7 +304,7 @@ async def test_closing_the_client_ends_the_paced_calls(service, crowd, kind):
         await service.wait_until(lambda: len(ended) == CALLS)
 
     ended = []
-    with crowd.failing("find", namespace=service.db.c.full_name, **REJECTED):
+    with crowd.failing("find", **REJECTED):
         await crowd.run(call, direct)
 
 

@@ -71,6 +71,24 @@ async def test_handler_waits_for_a_restarted_member_to_load_its_keys(service, co
     assert service.stored() == ["k"]
 
 
+async def test_handlers_lookup_outlasts_a_briefly_rejected_login_under_a_timeout(service, login):
+    service.client_options = login | {"authSource": "admin"}
+    service.connect(timeoutMS=60_000)
+
+    @service.once()
+    async def handle(key):
+        await service.insert(key)
+
+    await done(handle("first"))
+    service.proxy.arm(command="find", times=1)
+    admin = service.plain_db.client
+    with fail_command(
+        admin, app_name=service.app.name, commands=["saslContinue"], times=2, errorCode=18
+    ):
+        await done(handle("second"))
+    assert service.stored() == ["first", "second"]
+
+
 async def test_call_that_begins_in_an_outage_outlasts_the_default_wait_for_a_server(
     store, monkeypatch, request
 ):

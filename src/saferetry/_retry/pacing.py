@@ -28,8 +28,7 @@ from saferetry._base import backoff, clock
 from saferetry._base.error_codes import Fault, classify, code_of
 from saferetry._base.steps import Sleep, Steps, Wakeup
 from saferetry._driver.backend import is_async
-from saferetry._driver.binding import current_transaction
-from saferetry._driver.outside import left_transactions
+from saferetry._driver.outside import is_in_handler
 from saferetry._driver.timeouts import available_time
 from saferetry._driver.types import AnyClient
 
@@ -139,6 +138,7 @@ class PacedCall:
     """
 
     _reserve: float | None = None  # the seconds that are kept for the last try
+    _was_refused = False  # whether its latest pause has followed a refused connection
 
     def __init__(self, pacer: Pacer, client: AnyClient) -> None:
         self._pacer = pacer
@@ -167,6 +167,7 @@ class PacedCall:
         """
         scope = _Scope.of(exc, namespace)
         self._scopes.add(scope)
+        self._was_refused = scope == _REFUSED_CONNECTION
         # A call that has only waited for a server or a connection has caused no load.
         has_caused_load = not isinstance(exc, ServerSelectionTimeoutError | WaitQueueTimeoutError)
         if not (may_wait and has_caused_load) or _is_in_handlers_transaction():
@@ -190,9 +191,12 @@ class PacedCall:
         )
 
     def on_connection(self) -> None:
-        """Resume calls that were refused a connection, since this one's command may be slow."""
-        if _REFUSED_CONNECTION in self._scopes:
-            self._scopes.discard(_REFUSED_CONNECTION)
+        """Resume calls that were refused a connection, since this one's command may be slow.
+
+        Its end resumes some more, because the connection is free then.
+        """
+        if self._was_refused:
+            self._was_refused = False
             self._pacer.resume_next(_REFUSED_CONNECTION)
 
     def resume_others(self) -> None:
@@ -218,6 +222,4 @@ def beside_transaction() -> Iterator[None]:
 
 def _is_in_handlers_transaction() -> bool:
     """Return whether a handler, whose transaction may hold locks, waits for the running code."""
-    transactions = (current_transaction.get(), *left_transactions.get())
-    is_open = any(each is not None and not each.has_ended for each in transactions)
-    return is_open or _is_beside_transaction.get()
+    return is_in_handler() or _is_beside_transaction.get()
