@@ -2,17 +2,21 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from unittest import mock
 
 import pytest
 from django.db import DatabaseError, connection
 from django.db.backends.base.base import RAN_DB_VERSION_CHECK
+from django.db.models import Value
+from django.db.models.functions import Concat
 from django.test import SimpleTestCase, TestCase
 from django_mongodb_backend import transaction
 from django_shop import Order, place, shop
 from pymongo.errors import AutoReconnect, PyMongoError
 
 from saferetry.errors import ConfigurationError, TransactionUsageError, may_have_been_applied
+from saferetry.testing import lose_reply
 
 
 def items():
@@ -62,6 +66,17 @@ class RecipeTests(SimpleTestCase):
         handle("kept")
         handle("kept")
         assert items() == ["kept"]
+
+    def test_only_a_risky_retry_is_reported(self):
+        order = Order.objects.create(item="book")
+        append = partial(Order.objects.filter(pk=order.pk).update, item=Concat("item", Value("s")))
+        with lose_reply(shop.client, times=1), pytest.raises((AutoReconnect, DatabaseError)):
+            order.save()
+        with self.assertNoLogs("saferetry"):
+            order.save()
+        with self.assertLogs("saferetry") as logs:
+            append()
+        assert "may have been applied twice" in "".join(logs.output)
 
     def test_atomic_around_a_handler_is_refused(self):
         with transaction.atomic(), pytest.raises(TransactionUsageError, match="before the call"):

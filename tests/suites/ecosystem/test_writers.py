@@ -13,6 +13,7 @@ import mongoengine
 import pytest
 
 from saferetry import App, AsyncMongoClient, MongoClient
+from saferetry.errors import AutoReconnect, RetryRefusedError
 from tests.suites.ecosystem.conftest import Shop
 from tests.support import random_name
 from tests.support.driving import done
@@ -162,3 +163,19 @@ async def test_handler_can_suppress_mongoengine_not_unique_error(shop: Shop) -> 
 
         handle(7)
     assert shop.orders("item") == [["book"], ["cup"], ["pen"]]
+
+
+def test_refuse_repeats_covers_mongoengines_delete(shop, monkeypatch):
+    monkeypatch.setenv("SAFERETRY_REFUSE_REPEATS", "true")
+    mongoengine.connect(
+        host=shop.uri, mongo_client_class=MongoClient, uuidRepresentation="standard"
+    )
+    try:
+        order = Order(item="book").save()
+        shop.lose_replies("delete")
+        with pytest.raises((AutoReconnect, mongoengine.OperationError)):
+            order.delete()
+        with pytest.raises(RetryRefusedError):
+            order.delete()
+    finally:
+        mongoengine.disconnect()

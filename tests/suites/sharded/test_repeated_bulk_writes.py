@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
-from pymongo import UpdateOne
+from bson import ObjectId
+from pymongo import UpdateMany, UpdateOne
 from pymongo.errors import PyMongoError
 
 from saferetry import Settings
 from saferetry.errors import RetryRefusedError
+from tests.retry.loops import reports_in
 from tests.suites.sharded.writes import (
     INCREMENT,
     counters,
@@ -62,3 +65,26 @@ async def test_bulk_that_could_not_be_resent_is_refused(service: Service, orders
     with pytest.raises(RetryRefusedError):
         await done(orders.bulk_write(requests))
     assert counters(service, k=1) == [1]
+
+
+@pytest.mark.parametrize("refuses", [False, True], ids=["default", "refuse_repeats"])
+@pytest.mark.parametrize("is_client_bulk", [False, True])
+async def test_rebuilt_retry_through_mongos_is_reported_or_refused(
+    service, orders, login, caplog, refuses, is_client_bulk
+):
+    settings = Settings(refuse_repeats=refuses)
+    client = service.api.client(service.proxy.uri(), saferetry=settings, **login)
+    is_client_bulk = is_client_bulk and not is_before_8_0(service)
+    target = client if is_client_bulk else client[orders.database.name].orders
+
+    async def write():
+        update = {"$push": {"log": ObjectId()}}
+        await done(target.bulk_write([UpdateMany({}, update, namespace=orders.full_name)]))
+
+    service.proxy.arm(command="bulkWrite" if is_client_bulk else "update")
+    with pytest.raises(PyMongoError):
+        await write()
+    with pytest.raises(RetryRefusedError) if refuses else nullcontext():
+        await write()
+    assert {len(log) for log in service.stored("log", "orders")} == {1 if refuses else 2}
+    assert len(reports_in(caplog)) == (0 if refuses else 1)
