@@ -343,6 +343,27 @@ def test_cost_does_not_grow_with_the_number_of_failures(store, orders, caplog, d
     assert count_lines(lambda: other.update_many(query(1), push())) < 10  # nothing is analysed
 
 
+@sync_only
+@by_default
+def test_harmless_retry_of_many_ranges_costs_a_few_lines_for_each(store, orders):
+    requests = [UpdateMany({"n": {"$gte": -number}}, ASSIGNMENT) for number in range(200)]
+    store.lose_replies("update", times=1)
+    with pytest.raises(AutoReconnect):
+        orders.bulk_write(requests)
+    assert count_lines(lambda: orders.bulk_write(requests)) < 50 * len(requests)
+
+
+@by_default
+async def test_each_failed_try_has_one_warning(store, orders, caplog):
+    await lose(store, lambda: orders.update_many({}, push()))
+    await lose(store, lambda: orders.update_many({"t": 1}, push()))
+    assert not reports_in(caplog)
+    await lose(store, lambda: orders.update_many({}, push()))
+    for _ in range(2):
+        await done(orders.update_many({}, push()))
+    assert len(reports_in(caplog)) == 2
+
+
 @pytest.mark.filterwarnings("ignore:.*docs/upgrading.md")
 @pytest.mark.parametrize("of_0_1", [{}, {"group": "billing"}], ids=["plain", "subclass"])
 def test_settings_of_an_earlier_release_are_unpickled_whole(of_0_1):

@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import datetime as dt
 import logging
+import math
 import threading
 from bisect import bisect_left, insort
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import filterfalse
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeAlias
 from uuid import UUID
@@ -82,23 +84,27 @@ class Failure:
     """A multi-document statement whose outcome is unknown. The times are monotonic.
 
     Attributes:
+        namespace: its collection.
         ranges: those of its filter; at least one.
         high: the end of the first.
         servers: those of its client.
         caller: the thread or task that has sent it.
         refuses_until: until when `refuse_repeats` refuses the calls that begin.
-        reports_until: until when such a call is reported. A refusal postpones that, so that the
-            try which finally gets through is not missed.
-        was_reported: whether it has caused its one warning.
+        reports_until: until when such a call is reported. The one warning ends that time. A refusal
+            extends it, so that the try which finally gets through is not missed.
     """
 
+    namespace: Namespace
     ranges: tuple[_Range, ...]
     high: tuple[Any, ...]
     servers: frozenset[object]
     caller: Caller
     refuses_until: float
     reports_until: float
-    was_reported: bool = False
+
+    def has_expired(self, now: float) -> bool:
+        """Return whether it no longer concerns a call that begins now."""
+        return now >= max(self.refuses_until, self.reports_until)
 
 
 # By collection, then by the kind of write and its filter without the bounds, and sorted by `high`.
@@ -124,7 +130,7 @@ class _Memory(threading.local):
         kept: Failures = {}
         for namespace, by_filter in self.failures.items():
             for key, failures in by_filter.items():
-                if recent := [each for each in failures if now < each.reports_until]:
+                if recent := [each for each in failures if not each.has_expired(now)]:
                     kept.setdefault(namespace, {})[key] = recent
         self.failures, self._swept = kept, now
 
@@ -143,52 +149,83 @@ def remember(
         if write.namespace.collection not in _OWN_COLLECTIONS:  # those are safe to repeat
             key, ranges = _describe(write, codec)
             failures = memory.failures.setdefault(write.namespace, {}).setdefault(key, [])
-            failure = Failure(ranges, ranges[0].high, servers, caller, expires, expires)
+            failure = Failure(
+                namespace=write.namespace,
+                ranges=ranges,
+                high=ranges[0].high,
+                servers=servers,
+                caller=caller,
+                refuses_until=expires,
+                reports_until=expires,
+            )
             insort(failures, failure, key=_HIGH)
 
 
-def find(
-    failures: Failures,
-    writes: Iterable[WriteOperation],
-    codec: CodecOptions[Any],
-    servers: frozenset[object],
-    began: float,
-) -> Iterator[tuple[WriteOperation, Failure]]:
-    """Yield each statement that may be a retry, with the failure that it may repeat.
+class Retries:
+    """Finds the failures that one call may repeat.
 
     Args:
         failures: the memory's, as of the call's start.
+        began: the monotonic time of that start.
         writes: the call's statements.
         codec: the options with which they are encoded.
         servers: those of its client.
-        began: the monotonic time of its start.
     """
-    for write in writes:
-        if write.namespace not in failures or not is_multi(write):
-            continue
-        key, ranges = _describe(write, codec)
-        candidates = failures[write.namespace].get(key, [])
-        # A job that works through ranges has left the failed ones behind.
-        for failure in candidates[bisect_left(candidates, ranges[0].low, key=_HIGH) :]:
-            if (
-                began < failure.reports_until
-                and all(map(_Range.overlaps, ranges, failure.ranges))
-                and failure.caller.is_current
-                and not failure.servers.isdisjoint(servers)
-            ):
-                yield write, failure
 
+    def __init__(
+        self,
+        failures: Failures,
+        began: float,
+        writes: Iterable[WriteOperation],
+        codec: CodecOptions[Any],
+        servers: frozenset[object],
+    ) -> None:
+        self._failures = failures
+        self._began = began
+        self._writes = [each for each in writes if each.namespace in failures and is_multi(each)]
+        self._codec = codec
+        self._servers = servers
 
-def report(retries: Iterable[tuple[WriteOperation, Failure]]) -> None:
-    """Warn of possible retries that have been sent, unless they only assign or delete."""
-    namespaces = set()
-    for write, failure in retries:
-        if not (failure.was_reported or _only_assigns(write)):
-            failure.was_reported = True
-            namespaces.add(".".join(write.namespace))
-    if namespaces:
-        level, remark = POSSIBLE_RETRIES.admit()
-        _log.log(level, _WARNING + remark, " ".join(sorted(namespaces)))
+    @property
+    def is_refusable(self) -> bool:
+        """Whether `refuse_repeats` refuses the call."""
+        return any(self._find(self._writes, attrgetter("refuses_until")))
+
+    def on_refused(self) -> None:
+        """Keep watching for the write, which a loop may repeat until the refusal has expired."""
+        for failure in self._to_report():
+            failure.reports_until = clock.monotonic() + REFUSAL_WINDOW
+
+    def on_sent(self) -> None:
+        """Warn, unless the call only assigns or deletes, or its failures have had their warning."""
+        namespaces = set()
+        for failure in self._to_report():
+            failure.reports_until = -math.inf
+            namespaces.add(".".join(failure.namespace))
+        if namespaces:
+            level, remark = POSSIBLE_RETRIES.admit()
+            _log.log(level, _WARNING + remark, " ".join(sorted(namespaces)))
+
+    def _to_report(self) -> Iterator[Failure]:
+        return self._find(filterfalse(_only_assigns, self._writes), attrgetter("reports_until"))
+
+    def _find(
+        self, writes: Iterable[WriteOperation], until: Callable[[Failure], float]
+    ) -> Iterator[Failure]:
+        for write in writes:
+            key, ranges = _describe(write, self._codec)
+            candidates = self._failures[write.namespace].get(key, [])
+            low, high = ranges[0]
+            # A job that works through ranges has left the failed ones behind.
+            for failure in candidates[bisect_left(candidates, low, key=_HIGH) :]:
+                if (
+                    self._began < until(failure)
+                    and failure.ranges[0].low <= high
+                    and all(map(_Range.overlaps, ranges, failure.ranges))
+                    and failure.caller.is_current
+                    and not failure.servers.isdisjoint(self._servers)
+                ):
+                    yield failure
 
 
 def _describe(write: WriteOperation, codec: CodecOptions[Any]) -> tuple[object, tuple[_Range, ...]]:
