@@ -137,3 +137,25 @@ async def test_long_retry_budget_does_not_lengthen_a_handlers_call(
     with store.fail("find", **REJECTED), pytest.raises(OperationFailure):
         await done(handler("second"))
     assert driven_clock.now - started == pytest.approx(30)
+
+
+async def test_login_that_stays_rejected_does_not_keep_a_handler_until_its_timeout(
+    service, login, driven_clock, monkeypatch
+):
+    shorten_backoff(monkeypatch, 1, "OPERATION")
+    service.client_options = login | {"authSource": "admin"}
+    service.connect(timeoutMS=20_000)
+
+    @service.once()
+    async def handle(key):
+        await service.insert(key)
+
+    await done(handle("first"))
+    service.proxy.arm(command="find", times=1)
+    started = driven_clock.now
+    admin = service.plain_db.client
+    fault = fail_command(admin, app_name=service.app.name, commands=["saslContinue"], errorCode=18)
+    with fault, pytest.raises(OperationFailure) as raised:
+        await done(handle("second"))
+    assert raised.value.code == 18
+    assert driven_clock.now - started < 10

@@ -148,5 +148,5 @@ class _RecordBudget(OperationBudget):
         ends = max(self._ends, self.started + window)
         return min(ends - time.monotonic(), time_left(), self._record.remaining())
 
-    def allow_whole_time(self, exc: PyMongoError) -> None:
+    def allow_whole_time(self) -> None:
         """Add nothing, because the record has a time of its own."""

@@ -186,7 +186,7 @@ class SendHistory(CommandObserver):
     def on_failure(self, exc: PyMongoError) -> None:
         """Note that an attempt has ended with this error."""
         self.failures += 1
-        self.budget.allow_whole_time(exc)
+        self.budget.allow_whole_time()
         self._note_network_error(self.attempt.previous_error)
         self._note_network_error(exc)
         if isinstance(exc, NetworkTimeout) and self.attempt.was_sent:

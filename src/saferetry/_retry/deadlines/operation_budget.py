@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from contextvars import ContextVar
 
-from pymongo.errors import PyMongoError
-
 from saferetry._base import clock
 from saferetry._base.deadline import MAX_TIME_RATIO, current_deadline
-from saferetry._base.error_codes import AUTHENTICATION_CODES, code_of
 from saferetry._base.steps import Steps
 from saferetry._driver.attempt import DriverAttempt
 from saferetry._driver.bulk import Bulk
@@ -100,22 +97,28 @@ class OperationBudget:
         self._seconds = seconds
         return seconds
 
-    def allow_whole_time(self, exc: PyMongoError) -> None:
+    def allow_whole_time(self) -> None:
         """Give an operation that has failed all the time that the application has chosen.
 
         That is the driver's timeout if there is one, because the driver gives up early on a failed
         login or the third refused connection. Otherwise it is `retry_ms`, which only a
         `serverSelectionTimeoutMS` that the application has set may shorten.
-
-        An outer loop takes over instead, except after a rejected login, which would end that loop.
         """
         seconds = self._client_state.sent_write_seconds
-        if not seconds or (has_outer_retries.get() and code_of(exc) not in AUTHENTICATION_CODES):
+        if not seconds or has_outer_retries.get():
             return
         if (timeout := remaining_timeout()) is not None:
             self._ends = clock.monotonic() + timeout
         elif not has_chosen_selection_timeout(self._operation.client.options):
             self._ends = max(self._ends, max(self.started, self._first_sent) + seconds)
+
+    def allow_for_login(self, seconds: float) -> None:
+        """Let a rejected login be retried for so long under the driver's timeout.
+
+        This concerns an operation in a handler or a worker, whose loop would end at that error.
+        """
+        if self._client_state.sent_write_seconds and remaining_timeout() is not None:
+            self._ends = max(self._ends, clock.monotonic() + seconds)
 
     def allow_for_timeouts(self) -> None:
         """Extend the budget of a command that has timed out, since that alone may use it up."""
