@@ -300,6 +300,28 @@ async def test_running_task_has_its_own_failures(store, orders, caplog):
     assert await task == "sent"
 
 
+@async_only
+async def test_call_that_began_before_the_failure_is_no_retry(store, orders, caplog):
+    await lose(store, lambda: orders.update_many({"t": 0}, push()))
+    is_held = asyncio.Event()
+    other = store.orders()
+    select_server = other.database.client._select_server
+
+    async def select_late(*args, **kwargs):
+        is_held.set()
+        await failing
+        return await select_server(*args, **kwargs)
+
+    async def fail():
+        await is_held.wait()
+        await lose(store, lambda: orders.update_many({}, push()))
+
+    other.database.client._select_server = select_late
+    failing = asyncio.create_task(fail())
+    assert await outcome(caplog, lambda: other.update_many({}, push())) == "sent"
+    assert await outcome(caplog, lambda: orders.update_many({}, push())) != "sent"
+
+
 def count_lines(call):
     """Return how many lines of the rule's module a call executes."""
     lines = []

@@ -89,6 +89,7 @@ class Failure:
         high: the end of the first.
         servers: those of its client.
         caller: the thread or task that has sent it.
+        failed_at: when its call ended. A call that was under way by then is no retry.
         refuses_until: until when `refuse_repeats` refuses the calls that begin.
         reports_until: until when such a call is reported. The one warning ends that time. A refusal
             extends it, so that the try which finally gets through is not missed.
@@ -99,6 +100,7 @@ class Failure:
     high: tuple[Any, ...]
     servers: frozenset[object]
     caller: Caller
+    failed_at: float
     refuses_until: float
     reports_until: float
 
@@ -143,7 +145,7 @@ def remember(
 ) -> None:
     """Record the multi-document statements of a write whose outcome is unknown."""
     memory.sweep()
-    expires = clock.monotonic() + REFUSAL_WINDOW
+    now = clock.monotonic()
     caller = Caller()
     for write in filter(is_multi, writes):
         if write.namespace.collection not in _OWN_COLLECTIONS:  # those are safe to repeat
@@ -155,8 +157,9 @@ def remember(
                 high=ranges[0].high,
                 servers=servers,
                 caller=caller,
-                refuses_until=expires,
-                reports_until=expires,
+                failed_at=now,
+                refuses_until=now + REFUSAL_WINDOW,
+                reports_until=now + REFUSAL_WINDOW,
             )
             insort(failures, failure, key=_HIGH)
 
@@ -216,10 +219,11 @@ class Retries:
             key, ranges = _describe(write, self._codec)
             candidates = self._failures[write.namespace].get(key, [])
             low, high = ranges[0]
-            # A job that works through ranges has left the failed ones behind.
+            # A job that works through ranges has left the failed ones behind. One that returns
+            # to them checks each failed range that ends after its own begins.
             for failure in candidates[bisect_left(candidates, low, key=_HIGH) :]:
                 if (
-                    self._began < until(failure)
+                    failure.failed_at <= self._began < until(failure)
                     and failure.ranges[0].low <= high
                     and all(map(_Range.overlaps, ranges, failure.ranges))
                     and failure.caller.is_current
