@@ -138,7 +138,7 @@ class PacedCall:
     """
 
     _reserve: float | None = None  # the seconds that are kept for the last try
-    _was_refused = False  # whether its latest pause has followed a refused connection
+    _has_resumed_early = False  # whether `on_connection` has resumed a call since its last refusal
 
     def __init__(self, pacer: Pacer, client: AnyClient) -> None:
         self._pacer = pacer
@@ -167,7 +167,8 @@ class PacedCall:
         """
         scope = _Scope.of(exc, namespace)
         self._scopes.add(scope)
-        self._was_refused = scope == _REFUSED_CONNECTION
+        if scope == _REFUSED_CONNECTION:
+            self._has_resumed_early = False
         # A call that has only waited for a server or a connection has caused no load.
         has_caused_load = not isinstance(exc, ServerSelectionTimeoutError | WaitQueueTimeoutError)
         if not (may_wait and has_caused_load) or _is_in_handlers_transaction():
@@ -191,13 +192,14 @@ class PacedCall:
         )
 
     def on_connection(self) -> None:
-        """Resume calls that were refused a connection, since this one's command may be slow.
+        """Resume a call that was refused a connection, since this one's command may be slow.
 
-        Its end resumes some more, because the connection is free then.
+        That is one of those that its success would resume. The rest wait for the connection to be
+        free again.
         """
-        if self._was_refused:
-            self._was_refused = False
-            self._pacer.resume_next(_REFUSED_CONNECTION)
+        if _REFUSED_CONNECTION in self._scopes and not self._has_resumed_early:
+            self._has_resumed_early = True
+            self._pacer.resume_next(_REFUSED_CONNECTION, calls=1)
 
     def resume_others(self) -> None:
         """Let calls that failed like this one retry, because it has got past that failure.
@@ -207,6 +209,8 @@ class PacedCall:
         while self._scopes:
             scope = self._scopes.pop()
             calls = _RESUMED_AFTER_OVERLOAD if scope.fault.is_overload else _RESUMED_OTHERWISE
+            if scope == _REFUSED_CONNECTION and self._has_resumed_early:
+                calls -= 1
             self._pacer.resume_next(scope, calls)
 
 
