@@ -26,6 +26,7 @@ from saferetry._base.steps import Sleep, Steps
 from saferetry._base.thread_context import isolate_new_threads
 from saferetry._base.validation import require
 from saferetry._driver import binding
+from saferetry._driver.adoption import is_closed
 from saferetry._driver.backend import backend_of
 from saferetry._driver.check import warn_if_untested
 from saferetry._driver.effects import with_outcome
@@ -259,8 +260,8 @@ class MongoClient(_RetryingClientMixin, _DriverClient[_DocumentType]):  # type: 
         try:
             backend_of(self).run(kill_unreleased(self, is_last_chance=True))
         finally:
-            self._saferetry.pacer.is_closed = True
             super().close()
+            self._saferetry.pacer.is_closed = is_closed(self)
 
     if TYPE_CHECKING:
 
@@ -291,8 +292,8 @@ class AsyncMongoClient(_RetryingClientMixin, _AsyncDriverClient[_DocumentType]):
         try:
             await backend_of(self).run(kill_unreleased(self, is_last_chance=True))
         finally:
-            self._saferetry.pacer.is_closed = True
             await super().close()
+            self._saferetry.pacer.is_closed = is_closed(self)
 
     if TYPE_CHECKING:
 

@@ -308,6 +308,12 @@ async def test_closing_the_client_ends_the_paced_calls(service, crowd, kind):
         await crowd.run(call, direct)
 
 
+async def test_srv_client_that_the_driver_has_left_open_keeps_its_pacing(api):
+    client = api.client("mongodb+srv://cluster.example.test", connect=False)
+    await done(client.close())
+    assert client._saferetry.pacer.is_closed == client._closed
+
+
 class Simulation:
     """Calls that always fail at once, on the driven clock."""
 
