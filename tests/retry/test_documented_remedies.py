@@ -1,5 +1,6 @@
 """Each remedy in the manual's table of retry loops, followed literally after a failed try."""
 
+import re
 import uuid
 from contextlib import contextmanager, suppress
 from unittest import mock
@@ -9,7 +10,7 @@ from bson import ObjectId
 from pymongo import InsertOne, UpdateOne
 from pymongo.errors import AutoReconnect, BulkWriteError, WriteError
 
-from saferetry import App
+from saferetry import App, repeatable
 from saferetry.errors import RetryRefusedError
 from tests.retry.loops import (
     DAY,
@@ -22,6 +23,7 @@ from tests.retry.loops import (
     increment,
     now,
     outcome_of_loop,
+    reports_in,
     update,
 )
 from tests.support.service import sync_only
@@ -62,9 +64,13 @@ def insert_missing():
 @pytest.mark.usefixtures("api")  # for the module's mark
 def test_each_remedy_has_a_test():
     table = PAGE.read_text().partition("| The loop repeats |")[2].partition("\n\n")[0]
-    remedies = {line.split("|")[3].strip(" [") for line in table.splitlines()[2:]}
+    remedies = {line.split("|")[4].strip(" [") for line in table.splitlines()[2:]}
+    listed = PAGE.read_text().partition("## Make an update safe")[2].partition("\n## ")[0]
+    remedies |= {
+        each[0].upper() + each[1:] for each in re.findall(r"^- .*?, (.*)", listed, re.MULTILINE)
+    }
     untested = {each for each in remedies if not each.startswith(tuple(TESTED_REMEDIES))}
-    assert untested == {"", "The same"}
+    assert untested == {""}
 
 
 @follows("Finish the write")
@@ -144,6 +150,17 @@ def test_the_recipe_raises_after_a_write_concern_error(store, orders, insert_mis
 )
 def test_an_update_from_before_the_loop_is_refused(store, query, change):
     assert outcome_of_loop(store, lambda orders: orders.update_many(query, change)) == "Refused"
+
+
+@follows("Use `repeatable()`")
+def test_a_repeatable_update_is_neither_reported_nor_refused(store, caplog, monkeypatch):
+    def write(orders):
+        with repeatable():
+            orders.update_many({}, {"$addToSet": {"log": 7}})
+
+    monkeypatch.setenv("SAFERETRY_REFUSE_REPEATS", "true")
+    assert outcome_of_loop(store, write) == "Sent, and harmless"
+    assert not reports_in(caplog)
 
 
 @follows("Put the loop inside the thread")
