@@ -8,6 +8,7 @@ from pymongo.errors import ConnectionFailure, PyMongoError, ServerSelectionTimeo
 
 from saferetry import App, Settings
 from saferetry._base import backoff
+from tests.support import PATIENCE
 from tests.support.clock import shorten_backoff
 from tests.support.driving import done
 
@@ -50,6 +51,16 @@ async def test_retries_go_on_and_back_off_after_the_first(store, driven_clock, c
         await done(CALLS[command](orders))
     assert driven_clock.waits == pytest.approx([0.1, 0.2, 0.4, 0.5])
     assert store.log.sends(command) == 6
+
+
+@pytest.mark.usefixtures("driven_clock")
+async def test_driver_retries_until_the_clients_timeout_without_a_retry_budget(store):
+    orders = store.orders(timeoutMS=int(1000 * PATIENCE), retry_ms=0)
+    with store.fail("update", times=4, **TRANSIENT):
+        await done(orders.update_one({"_id": 0}, INCREMENT))
+    with store.fail("find", times=4, errorCode=262):
+        assert (await done(orders.find_one({"_id": 0})))["n"] == 1
+    assert (store.log.sends("update"), store.log.sends("find")) == (5, 5)
 
 
 @pytest.mark.usefixtures("exact_backoff")

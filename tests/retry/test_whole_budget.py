@@ -54,16 +54,6 @@ async def test_update_many_is_not_resent_for_a_missing_key(store, limit):
     assert store.log.sends("update") == 1
 
 
-@pytest.mark.usefixtures("driven_clock")
-async def test_driver_retries_until_the_clients_timeout_without_a_retry_budget(store):
-    orders = store.orders(timeoutMS=int(1000 * PATIENCE), retry_ms=0)
-    with store.fail("update", times=4, errorLabels=["RetryableWriteError"], **REJECTED):
-        await done(orders.update_one({"_id": 0}, INCREMENT))
-    with store.fail("find", times=4, **REJECTED):
-        assert (await done(orders.find_one({"_id": 0})))["n"] == 1
-    assert (store.log.sends("update"), store.log.sends("find")) == (5, 5)
-
-
 @pytest.mark.parametrize("options", [{}, {"timeoutMS": 60_000}], ids=["budget", "timeoutMS"])
 @pytest.mark.parametrize("command", ["find", "insert", "commitTransaction"])
 async def test_handler_waits_for_a_restarted_member_to_load_its_keys(service, command, options):
