@@ -83,7 +83,8 @@ _LOOKUP_BEFORE_EACH_REPEAT = Intended(
     ".* / (.* many.*|pipeline .*) / two lost replies",
     becomes("commands", 6),
 )
-_SINCE_0_13 = []
+_SINCE_0_14 = []
+_SINCE_0_13 = [*_SINCE_0_14]
 _SINCE_0_12 = [*_SINCE_0_13]
 _SINCE_0_11 = [
     *_SINCE_0_12,
@@ -221,4 +222,5 @@ INTENDED = {
         ),
     ],
     "0.13": _SINCE_0_13,
+    "0.14": _SINCE_0_14,
 }

@@ -27,6 +27,7 @@ COMMITS = {
     "0.11": "a3ad3af",
     "0.12": "5370fc3",
     "0.13": "e810417",
+    "0.14": "60526d3",
 }
 
 uses_deprecated_api = pytest.mark.filterwarnings("ignore:.*docs/upgrading.md")
