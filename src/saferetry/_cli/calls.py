@@ -1,4 +1,4 @@
-"""`saferetry calls`: which after-commit calls are parked and why, and what becomes of them."""
+"""`saferetry calls`: which after-commit calls are parked or repeated, and what becomes of them."""
 
 from __future__ import annotations
 
@@ -25,6 +25,11 @@ from saferetry.errors import ConfigurationError
 
 _MAX_ARGUMENTS_LENGTH = 500
 _NO_ERROR = "no attempt has ended: it killed its process, or outlived its lease"
+_ABOUT_REPEATED = (
+    "These are not parked, and may be running. A call is repeated after an error, or after its "
+    "worker has ended for any reason. If one keeps killing the worker, pass its ID to "
+    "`saferetry calls discard`."
+)
 
 Ids = Annotated[
     list[str] | None,
@@ -59,17 +64,23 @@ def list_calls(
     uri: Uri = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one object per call.")] = False,
 ) -> None:
-    """Show the parked calls, with their arguments and their latest error."""
+    """Show the parked calls, with their arguments and their latest error.
+
+    Calls that are not parked but have begun a second attempt are shown apart, as repeated calls.
+    With --json, a repeated call is printed only if you give its ID.
+    """
     selection = _Selection(reference, uri, ids, function, unknown=unknown, owner=owner)
-    calls = selection.find(with_arguments=True)
+    # A script may count the objects as parked calls, or pass their IDs to `discard`.
+    calls = selection.find(with_arguments=True, with_repeated=bool(ids) or not as_json)
     if as_json:
         for call in calls:
             output.print_json(_as_json(call))
         return
-    for call in calls:
-        output.fields(_fields_of(call))
+    if repeated := [call for call in calls if call.is_repeated]:
+        _print_calls(repeated, "repeated")
+        output.say(_ABOUT_REPEATED)
         output.say()
-    output.say(f"{selection.adjective.title()} calls: {len(calls):,}.")
+    _print_calls([call for call in calls if not call.is_repeated], selection.adjective)
     if any(call.error and not call.reason for call in calls):
         output.note(f"With {DETAILS_VARIABLE}=true, workers also store the text of an error.")
 
@@ -111,19 +122,15 @@ def discard(
     uri: Uri = None,
     yes: Yes = False,
 ) -> None:
-    """Delete parked calls, so that they never run."""
+    """Delete parked calls, so that they never run.
+
+    An ID may also name a repeated call, such as one that keeps killing its worker.
+    """
     _require_choice(ids, function, every=every)
     selection = _Selection(reference, uri, ids, function, unknown=unknown, owner=owner)
-    if not (calls := selection.announce("discard")):
+    if not (calls := selection.announce("discard", with_repeated=bool(ids))):
         return
-    if any(call.parked is None for call in calls):
-        output.say(
-            "Some are not parked: a worker of another release may still be able to run them."
-        )
-    output.say(
-        "They will never run, and their handlers remain complete. This cannot be undone; "
-        "`saferetry calls list --json` prints a copy."
-    )
+    _warn_of_discard(calls)
     confirm("Continue?", yes=yes)
     _conclude("discarded", selection.run_steps(parked.discard(selection.store, calls)), calls)
 
@@ -131,7 +138,8 @@ def discard(
 class _Selection:
     """The calls that a command's arguments name.
 
-    Waiting calls need `unknown` or `owner`, because another process may have their functions.
+    Waiting calls need `unknown` or `owner`, because another process may have their functions. Those
+    that are being repeated can also be asked for with `with_repeated`.
 
     Attributes:
         store: the outbox of the app, or of the `owner`.
@@ -163,7 +171,9 @@ class _Selection:
         self.adjective = "unknown" if self._is_unknown else "parked"
         self.run_steps = step_runner_for(self.store.client)
 
-    def find(self, *, with_arguments: bool = False) -> list[ParkedCall]:
+    def find(
+        self, *, with_arguments: bool = False, with_repeated: bool = False
+    ) -> list[ParkedCall]:
         """Return the calls. One that is not parked is no error, so that a command can be repeated.
 
         Raises:
@@ -179,14 +189,16 @@ class _Selection:
             f"parked call of one; its functions are: {', '.join(sorted(self.functions)) or 'none'}."
             " To list or discard its waiting calls, add --unknown",
         )
+        if with_repeated and not self._is_unknown:
+            calls += self._find_repeated(calls, with_arguments=with_arguments)
         found = {call.id for call in calls}
         for missing in (each for each in self._ids if each not in found):
             output.note(f"{missing} is not among the {self.adjective} calls.")
         return calls
 
-    def announce(self, verb: str) -> list[ParkedCall]:
+    def announce(self, verb: str, *, with_repeated: bool = False) -> list[ParkedCall]:
         """Return the calls, after saying how many of each function and error they are."""
-        calls = self.find()
+        calls = self.find(with_repeated=with_repeated)
         if not calls:
             output.say(f"There is no {self.adjective} call to {verb}.")
             return []
@@ -195,8 +207,21 @@ class _Selection:
             ["FUNCTION", "ERROR", "CALLS"], [[*kind, count] for kind, count in counts.items()]
         )
         output.say()
-        output.say(f"{self.adjective.title()} calls to {verb}: {len(calls):,}.")
+        kinds = Counter("repeated" if call.is_repeated else self.adjective for call in calls)
+        for adjective, count in kinds.items():
+            output.say(f"{adjective.title()} calls to {verb}: {count:,}.")
         return calls
+
+    def _find_repeated(
+        self, found: Sequence[ParkedCall], *, with_arguments: bool
+    ) -> list[ParkedCall]:
+        found_ids = {call.id for call in found}
+        ids = [each for each in self._ids if each not in found_ids]
+        if self._ids and not ids:
+            return []
+        return self.run_steps(
+            parked.find_repeated(self.store, ids, self._function, with_arguments=with_arguments)
+        )
 
 
 def _require_choice(ids: Sequence[str] | None, function: str | None, *, every: bool) -> None:
@@ -213,10 +238,38 @@ def _parse_id(text: str) -> str:
         ) from None
 
 
+def _warn_of_discard(calls: Sequence[ParkedCall]) -> None:
+    if any(call.is_repeated for call in calls):
+        output.say(
+            "A repeated call may be running now, and may be healthy. Discarding it does not stop "
+            "an attempt that has begun, and any attempt may have taken effect."
+        )
+        output.say(
+            "No further attempt will begin, and the handlers remain complete. This cannot be "
+            "undone; `saferetry calls list --json` with the same IDs prints a copy."
+        )
+        return
+    if any(call.parked is None for call in calls):
+        output.say(
+            "Some are not parked: a worker of another release may still be able to run them."
+        )
+    output.say(
+        "They will never run, and their handlers remain complete. This cannot be undone; "
+        "`saferetry calls list --json` prints a copy."
+    )
+
+
 def _conclude(outcome: str, count: int, calls: Sequence[ParkedCall]) -> None:
     output.say(f"Calls {outcome}: {count:,}.")
     if count < len(calls):
         output.say("The others had been released, claimed, discarded or completed in the meantime.")
+
+
+def _print_calls(calls: Sequence[ParkedCall], adjective: str) -> None:
+    for call in calls:
+        output.fields(_fields_of(call))
+        output.say()
+    output.say(f"{adjective.title()} calls: {len(calls):,}.")
 
 
 def _fields_of(call: ParkedCall) -> dict[str, object]:

@@ -2,13 +2,16 @@
 
 No worker claims a parked call, so all of this is safe while workers run. A waiting call whose
 function is gone can be found and discarded too, unless a worker claims it in between.
+
+So can a call that is being repeated, because it may kill each worker until it is parked. What is
+stored does not tell it from a healthy call that is running again, so only an operator can choose.
 """
 
 from __future__ import annotations
 
 import datetime as dt
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from bson import ObjectId
@@ -16,7 +19,7 @@ from pymongo import DeleteOne, UpdateOne
 
 from saferetry._base.steps import Steps
 from saferetry._driver.types import Document
-from saferetry._outbox.store import IS_CALL, IS_PARKED, OutboxStore
+from saferetry._outbox.store import IS_CALL, IS_PARKED, IS_WAITING_CALL, OutboxStore
 
 _FIELDS = ("id", "call", "ts", "parked", "due", "attempts", "error", "reason")
 _RELEASE = {
@@ -24,6 +27,9 @@ _RELEASE = {
     "$set": {"attempts": 0},
     "$unset": {"parked": True, "first": True},
 }
+_IS_REPEATED = {**IS_WAITING_CALL, "attempts": {"$gt": 1}}
+# Only a claim or a release makes a call due later than it was recorded.
+_WAS_RESCHEDULED = {"$gt": ["$due", {"$toDate": "$ts"}]}
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +47,7 @@ class ParkedCall:
         error: the name of its latest error; None if each attempt crashed or never ended.
         reason: what is known about that error. It may contain users' data.
         arguments: `args` and `kwargs` in BSON's types, if they were read.
+        is_repeated: whether it was found among the calls that workers are still repeating.
     """
 
     document_id: ObjectId
@@ -53,10 +60,13 @@ class ParkedCall:
     error: str | None
     reason: str | None
     arguments: Document
+    is_repeated: bool = False
 
     @property
     def if_unchanged(self) -> Document:
-        """The filter that matches it, unless it has been released or claimed since."""
+        """The filter that matches it, unless it has unexpectedly been released or claimed since."""
+        if self.is_repeated:  # its next attempt may begin while the operator reads the question
+            return {"_id": self.document_id}
         if self.parked is None:
             return {"_id": self.document_id, "due": self.due}
         return {"_id": self.document_id, "parked": self.parked}
@@ -84,6 +94,42 @@ def find_unknown(
     """Like `find_parked`, for the waiting and parked calls of any function but the `known`."""
     is_unknown = {"$and": [IS_CALL, {"call": {"$nin": list(known)}}]}
     return (yield from _find(store, is_unknown, ids, function, with_arguments=with_arguments))
+
+
+def find_repeated(
+    store: OutboxStore,
+    ids: Collection[str] = (),
+    function: str | None = None,
+    *,
+    with_arguments: bool = False,
+) -> Steps[list[ParkedCall]]:
+    """Like `find_parked`, for the calls that are not parked and have begun a second attempt."""
+    scopes = [IS_CALL] if ids else (yield from _attempted_ranges(store, function))
+    calls: list[ParkedCall] = []
+    for scope in scopes:
+        condition = scope | _IS_REPEATED
+        calls += yield from _find(store, condition, ids, function, with_arguments=with_arguments)
+    calls.sort(key=lambda call: call.recorded)
+    return [replace(call, is_repeated=True) for call in calls]
+
+
+def _attempted_ranges(store: OutboxStore, function: str | None) -> Steps[list[Document]]:
+    """Return for each function a filter that leaves out the backlog behind its attempted calls.
+
+    The index lacks `attempts`, so a search by that field alone would read every waiting call.
+    """
+    of_function = IS_CALL if function is None else {"call": function}
+    newest = {"$max": {"$cond": [_WAS_RESCHEDULED, "$ts", None]}}
+    pipeline: list[Document] = [
+        {"$match": {"app": store.app, **of_function, **IS_WAITING_CALL}},
+        {"$group": {"_id": "$call", "newest": newest}},
+    ]
+    cursor = yield from store.read_calls(partial(store.collection.aggregate, pipeline))
+    return [
+        {"call": group["_id"], "ts": {"$lte": group["newest"]}}
+        for group in (yield cursor.to_list)
+        if group["newest"] is not None
+    ]
 
 
 def _find(

@@ -190,6 +190,12 @@ class CallWorkers:
     def _attempt(self, call: Document) -> bool:
         """Run a call, store the outcome, and return whether it has succeeded."""
         function = self._functions[call["call"]]
+        if call["attempts"] > 1:
+            # Beforehand, because a call that kills its process leaves no other trace. Nothing tells
+            # such a call from one that a deployment has interrupted.
+            _log.warning(
+                "%s: call %s begins attempt %d", function.name, call["id"], call["attempts"]
+            )
         started = clock.monotonic()
         try:
             self._run_function(function, call)
