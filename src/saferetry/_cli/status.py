@@ -65,8 +65,10 @@ def status(
     """Show an app's lag, failures and outbox, and a remedy for each problem.
 
     It changes nothing, and needs no running consumer. Exits with status 1 if there is a problem.
-    Lag alone is no problem, and the command does not check that consumers run. A dash or `null` is
-    an unknown value. In JSON, each of the `problems` has a `summary`, `remedies` and a `kind`:
+    Lag alone is no problem, and the command does not check that consumers run. The end and the lag
+    include the messages behind an open Kafka transaction, which is no problem either. A dash or
+    `null` is an unknown value. In JSON, each topic has its `open_transactions`, and each of the
+    `problems` has a `summary`, `remedies` and a `kind`:
 
     - Servers: `kafka_unknown`, `standalone`, `unauthorized`.
     - Missing offsets: `no_offsets`, `offset_missing`, `offset_required`.
@@ -147,6 +149,7 @@ def _print(report: AppReport, problems: Sequence[Problem], target: _Target) -> N
     )
     if held:
         output.say("A held message was sent, and stays until consumers can see it.", indent=2)
+    _print_open_transactions(report)
     for problem in problems:
         _print_problem(problem, target)
     if not problems:
@@ -161,6 +164,24 @@ def _print_table(headers: Sequence[str], rows: Sequence[Sequence[object]]) -> No
     if rows:
         output.say()
         output.table(headers, rows)
+
+
+def _print_open_transactions(report: AppReport) -> None:
+    """Print a note. It is no problem, because a healthy producer nearly always has one open."""
+    places = [
+        f"{topic.name}/{each.number} at offset {each.open_transaction}"
+        for topic in report.topics
+        for each in topic.partitions
+        if each.open_transaction is not None
+    ]
+    if places:
+        output.say()
+        output.say(f"NOTE: A Kafka transaction is open in {', '.join(places)}.")
+        output.say(
+            "Consumers get no message from there on until it ends. If that offset does not move, "
+            "find the producer with `kafka-transactions.sh list`, and let it finish.",
+            indent=2,
+        )
 
 
 def _print_problem(problem: Problem, target: _Target) -> None:
@@ -208,6 +229,11 @@ def _topic_as_json(topic: TopicReport) -> dict[str, object]:
                 "oldest": each.oldest,
             }
             for each in topic.partitions
+        ],
+        "open_transactions": [
+            {"partition": each.number, "offset": each.open_transaction}
+            for each in topic.partitions
+            if each.open_transaction is not None
         ],
         "failure_streak": _streak_length(topic),
         "dead_letters": topic.waiting_letters,

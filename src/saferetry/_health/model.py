@@ -40,7 +40,8 @@ class PartitionReport:
     Attributes:
         number: the partition's number.
         offset: the stored offset.
-        log: the offsets that Kafka retains.
+        log: the offsets that Kafka retains, as far as the app's consumers may read.
+        high_watermark: the end of the log including open transactions, read before `log`.
         refusal: why a consumer does not use the stored offset.
         missing: why a consumer does not start without one.
         in_flight: the next message, if a consumer has found it slow.
@@ -51,6 +52,7 @@ class PartitionReport:
     number: int
     offset: int | None = None
     log: range | None = None
+    high_watermark: int | None = None
     refusal: Refusal | None = None
     missing: MissingOffset | None = None
     in_flight: InFlight | None = None
@@ -60,7 +62,12 @@ class PartitionReport:
     @property
     def end(self) -> int | None:
         """The offset that the next produced message will get."""
-        return None if self.log is None else self.log.stop
+        return None if self.log is None else max(self.log.stop, self.high_watermark or 0)
+
+    @property
+    def open_transaction(self) -> int | None:
+        """The offset from which an open Kafka transaction holds consumers back, if one does."""
+        return None if self.log is None or self.log.stop == self.end else self.log.stop
 
     @property
     def lag(self) -> int | None:

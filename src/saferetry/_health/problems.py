@@ -92,6 +92,11 @@ class Problem:
 
 
 _RUN = Command("run", needs_kafka=True)
+# Not only one function's calls: a worker's death holds up those of all functions.
+_FIND_KILLER = Remedy(
+    "If workers keep dying, one of the repeated calls may kill them. To see those:",
+    Command("calls list"),
+)
 
 
 def problems_in(report: AppReport) -> Iterator[Problem]:
@@ -173,7 +178,7 @@ def _offset_problems(topic: TopicReport) -> Iterator[Problem]:
                 f"{refusal.finding(name, partition.offset)}.",
                 [Remedy(f"{refusal.advice}:", _seek(topic, partition, refusal.resume_at))],
             )
-        elif partition.offset is None or partition.log is None:
+        elif partition.offset is None or partition.log is None or partition.end is None:
             continue
         elif partition.offset < partition.log.start:
             yield Problem(
@@ -182,14 +187,14 @@ def _offset_problems(topic: TopicReport) -> Iterator[Problem]:
                 f"{partition.log.start - 1}, which the consumer had not reached.",
                 [Remedy("To continue without them:", _seek(topic, partition, "earliest"))],
             )
-        elif partition.offset > partition.log.stop:
+        elif partition.offset > partition.end:
             advice = (
                 "Check that this is the service's cluster. If the log was truncated, give the "
                 "offset or the time of the first message since then:"
             )
             yield Problem(
                 "log_truncated",
-                f"{name} ends at offset {partition.log.stop}, before the stored offset "
+                f"{name} ends at offset {partition.end}, before the stored offset "
                 f"{partition.offset}.",
                 [Remedy(advice, _seek(topic, partition, "OFFSET"))],
             )
@@ -230,7 +235,10 @@ def _streak_problems(topic: TopicReport, report: AppReport) -> Iterator[Problem]
 
 
 def _skip(topic: TopicReport, report: AppReport, partition: int, offset: int) -> Remedy:
-    advice = f"If the message {topic.name}/{partition}/{offset} is at fault"
+    advice = (
+        "Check MongoDB first, because its faults hold up valid messages too. If it is healthy and "
+        f"the message {topic.name}/{partition}/{offset} is at fault"
+    )
     arguments = [topic.name, "--partition", str(partition), "--through", str(offset)]
     if topic.dead_letter_topic is None and report.release is not None:
         advice += f", create the topic {topic.name}.dead to keep it in, and then"
@@ -360,11 +368,12 @@ def _call_problems(outbox: OutboxReport, release: Release | None) -> Iterator[Pr
             yield Problem("unknown_calls", f"{summary}. This app has no such function.", remedies)
         elif function.error is None:
             remedy = Remedy("Check that a worker runs and keeps up. To start one:", _RUN)
-            yield Problem("calls_overdue", f"{summary}.", [remedy])
+            yield Problem("calls_overdue", f"{summary}.", [remedy, _FIND_KILLER])
         else:
             remedy = Remedy("Fix the cause. The workers retry each call until it is parked.")
             cause = _cause(function.error, function.reason, release)
-            yield Problem("calls_failing", f"{summary}. It fails with {cause}.", [remedy])
+            summary += f". It fails with {cause}."
+            yield Problem("calls_failing", summary, [remedy, _FIND_KILLER])
     for parked in outbox.parked:
         cause = _cause(parked.error or "attempts that never ended", parked.reason, release)
         yield Problem(

@@ -133,7 +133,9 @@ class ProgressReader:
         offsets = TopicOffsets(self._offsets, self._app, topic.name, cluster)
         self._run_steps(offsets.load())
         stores = {each: offsets.peek(each.partition) for each in partitions}
-        logs = log_ranges(consumer, list(filter(cluster.has_leader, partitions)))
+        # In this order, a message that arrives in between cannot look like an open transaction.
+        high_watermarks = _high_watermarks(config, list(filter(cluster.has_leader, partitions)))
+        logs = log_ranges(consumer, [each for each in partitions if each in high_watermarks])
         if silent := [str(store) for each, store in stores.items() if each not in logs]:
             self._kafka_errors.append(f"no leader answers for {', '.join(silent)}")
 
@@ -149,6 +151,7 @@ class ProgressReader:
                 store.partition,
                 offset=store.next_offset,
                 log=logs.get(each),
+                high_watermark=high_watermarks.get(each),
                 refusal=store.refusal or replaced.get(each),
                 missing=missing.get(each),
                 in_flight=in_flight.get((store.partition, store.next_offset)),
@@ -169,6 +172,15 @@ class ProgressReader:
         if len(commits) < len(new):
             self._kafka_errors.append(f"the group's offsets of {topic.name} are not available")
         return commits
+
+
+def _high_watermarks(
+    config: KafkaConfig, partitions: list[TopicPartition]
+) -> dict[TopicPartition, int]:
+    """Return the ends of the logs. For a `read_committed` client, an open transaction ends one."""
+    settings = {**config.settings, "isolation.level": "read_uncommitted"}
+    with closing(clients.offsets_client(settings, config.app)) as consumer:
+        return {each: log.stop for each, log in log_ranges(consumer, partitions).items()}
 
 
 def _ages_of_next_messages(
