@@ -45,7 +45,7 @@ def rejection_in(exc: BaseException) -> str | None:
     if is_rejected_login(exc):
         return (
             f"MongoDB has rejected a login ({error_name(exc)}): check the user, password and "
-            "authSource"
+            "authSource, and in a sharded cluster also that the config servers are up"
         )
     if code_of(exc) == Code.KEY_NOT_FOUND:
         return (

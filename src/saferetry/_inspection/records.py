@@ -259,7 +259,7 @@ class RecordFinder:
         yield (
             f"Cannot tell: the database {self._database} has no record. If there was a call, it "
             "has failed or changed nothing, or else its record was forgotten or has expired "
-            f"(SAFERETRY_KEEP_DAYS is {days} here)."
+            f"(SAFERETRY_KEEP_DAYS is {days} here, and applies only to new records)."
         )
         handler = self._handler
         if handler is None or not _may_be_method(handler.function):
