@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from confluent_kafka import KafkaError, KafkaException
 
 from saferetry.errors import SafeRetryError
@@ -54,6 +56,10 @@ _TRANSIENT_CODES = frozenset(
 # All that a request learns of its connection's failed login, even if a token has merely expired.
 # The cause goes to `error_cb`, where `logins` tells a rejection from an outage.
 _FAILED_LOGIN = "Local: Authentication failure"
+# librdkafka repeats a fetch at the same offset if the broker has answered it with an error. Only
+# this text tells that from a missing permission, which is reported just once, and from a message
+# that cannot be decoded, which is skipped. The code does not: a broker's `UNKNOWN` is negative too.
+_FAILED_FETCH = re.compile(r"Fetch from broker -?\d+ failed at ")
 
 NO_TOKEN = "no token for Kafka: oauth_cb has failed or is too slow"  # noqa: S105 - a message
 
@@ -82,6 +88,11 @@ def is_transient_kafka_error(error: KafkaError) -> bool:
     """Return whether an error may pass by itself, as in a broker restart or a rebalance."""
     may_pass = error.retriable() or error.code() in _TRANSIENT_CODES or _FAILED_LOGIN in error.str()
     return may_pass and not error.fatal()
+
+
+def is_failed_fetch(error: KafkaError) -> bool:
+    """Return whether a broker has failed a partition's fetch, which librdkafka would repeat."""
+    return _FAILED_FETCH.match(error.str()) is not None
 
 
 def is_broker_unavailable(exc: BaseException) -> bool:

@@ -23,9 +23,10 @@ from pymongo.errors import PyMongoError
 
 from saferetry._base import backoff, clock
 from saferetry._base.error_codes import classify, error_name
+from saferetry._base.log_limit import Throttle
 from saferetry._base.logins import is_rejected_login
 from saferetry._consumer.offsets.assignment import StartResolver
-from saferetry._consumer.offsets.store import OffsetMovedError, OffsetStore, skip_command
+from saferetry._consumer.offsets.store import OffsetMovedError, OffsetStore
 from saferetry._consumer.polling.commits import OffsetCommitter
 from saferetry._consumer.polling.fetcher import (
     Fetcher,
@@ -35,8 +36,8 @@ from saferetry._consumer.polling.fetcher import (
     reassign,
 )
 from saferetry._consumer.polling.flow import FlowControl
+from saferetry._consumer.polling.hangs import HangWatch
 from saferetry._consumer.polling.membership import Membership
-from saferetry._consumer.polling.registry_watch import RegistryWatch
 from saferetry._consumer.polling.static_member import (
     InstanceIdTakenError,
     InstanceIdWait,
@@ -53,7 +54,12 @@ from saferetry._driver.types import AnyClient, AnyCollection
 from saferetry._kafka import clients
 from saferetry._kafka.cluster import Cluster, describe_cluster, log_ranges, topic_partition_of
 from saferetry._kafka.config import KafkaConfig
-from saferetry._kafka.errors import NO_TOKEN, is_broker_unavailable, is_transient_kafka_error
+from saferetry._kafka.errors import (
+    NO_TOKEN,
+    is_broker_unavailable,
+    is_failed_fetch,
+    is_transient_kafka_error,
+)
 from saferetry._kafka.messages import offset_of
 from saferetry._runtime.blocking import StepRunner
 from saferetry._runtime.retrying import retry
@@ -68,6 +74,7 @@ _REPLACE_TIMEOUT = 5.0  # for a client that is replaced to leave the group
 _LAST_COMMIT_TIMEOUT = 3.0
 _LAG_INTERVAL = 5.0  # between lookups of the end of a log that is not being fetched
 _ELECTION_GRACE = 15.0  # for which a missing leader or primary is routine
+_FETCH_WARNING_INTERVAL = 60.0  # between the warnings about failed fetches
 _MIN_HANG_TIMEOUT = 300.0  # longer than a lookup takes to fail during an outage
 _SUSPENSION_THRESHOLD = 1.0  # a longer gap between polls means that the process was suspended
 
@@ -77,11 +84,6 @@ _MAX_MESSAGES = 500  # in one poll
 # then resumes one offset too late, and the gap cannot be told from that of a compacted topic.
 _FIRST_WITH_SAFE_CONSUME = 0x020D0200
 _IS_CONSUME_SAFE = libversion()[1] >= _FIRST_WITH_SAFE_CONSUME
-
-_REMEDY_FOR_REGISTRY = (
-    "The schema registry does not answer, which is not the message's fault. Give its client a "
-    '"timeout", so that the partition pauses and retries instead'
-)
 
 _log = logging.getLogger("saferetry")
 
@@ -133,7 +135,8 @@ class GroupConsumer:
         self._reporter = reporter
         self._flow = FlowControl(workers)
         self._instance_id_wait = InstanceIdWait(config, reporter)
-        self._registry_watch = RegistryWatch(client, config.max_poll_interval)
+        self._hang_watch = HangWatch(client, config.max_poll_interval, reporter)
+        self._fetch_warnings = Throttle(_FETCH_WARNING_INTERVAL)
         # An assigned partition waits until its start is known, and then gets a fetcher.
         self._waiting: set[TopicPartition] = set()
         self._fetchers: dict[TopicPartition, Fetcher] = {}
@@ -176,7 +179,8 @@ class GroupConsumer:
         """Fetch messages, supervise the partitions and commit offsets until `stopping` is set.
 
         Raises:
-            SafeRetryError: A handler hangs, or Kafka reports a permanent error.
+            SafeRetryError: A handler hangs, Kafka reports a permanent error, or it keeps failing
+                a fetch.
         """
         while not self._stopping.is_set():
             try:
@@ -250,10 +254,7 @@ class GroupConsumer:
             if now - supervised_at > _SUSPENSION_THRESHOLD or not self._has_primary():
                 awake_since = now
             self._overrun = _in_flight(self._overrun)
-            supervised = (*self.partitions(), *self._overrun.values())
-            self._check_registry(supervised)
-            for partition in supervised:
-                self._check_not_stuck(partition, seconds_awake=now - awake_since)
+            self._hang_watch.check((*self.partitions(), *self._overrun.values()), awake_since)
 
             self._watch.check_if_idle()
             self._look_up_positions()
@@ -289,6 +290,7 @@ class GroupConsumer:
             fetcher = self._fetchers.get(topic_partition_of(message))
             if fetcher is None or not fetcher.is_fetching:
                 continue
+            fetcher.failures.clear()
             if message.topic() not in confirmed_topics:
                 fetcher.suspend()
             elif error is None:
@@ -326,8 +328,19 @@ class GroupConsumer:
                 reassign(self._consumer, topic_partition)
         elif is_instance_id_taken(error):
             raise InstanceIdTakenError
+        elif is_failed_fetch(error):
+            self._on_failed_fetch(message, error)
         elif not is_transient_kafka_error(error):
             raise self._permanent_error(error, message.topic()) from KafkaException(error)
+
+    def _on_failed_fetch(self, message: Message, error: KafkaError) -> None:
+        fetcher = self._fetchers.get(topic_partition_of(message))
+        if fetcher is None or not fetcher.is_fetching:
+            return
+        fetcher.on_failed_fetch(error)
+        if self._fetch_warnings.admit():
+            store = fetcher.partition.store
+            _log.warning("%s will be fetched again after %s (%s)", store, error.name(), error.str())
 
     def _permanent_error(self, error: KafkaError, topic: str | None = None) -> SafeRetryError:
         if error.code() == KafkaError.INCONSISTENT_GROUP_PROTOCOL:
@@ -416,30 +429,6 @@ class GroupConsumer:
         """Return whether no assigned partition can go on without an operator. Thread-safe."""
         return not self._waiting and all(each.is_blocked for each in self.partitions())
 
-    def _check_registry(self, partitions: Sequence[Partition]) -> None:
-        """Report a request to the schema registry that hangs."""
-        self._registry_watch.check(max((each.seconds_working for each in partitions), default=0.0))
-        if self._registry_watch.is_unanswered:
-            self._reporter.report("registry", "the schema registry does not answer")
-        else:
-            self._reporter.resolve("registry")
-
-    def _check_not_stuck(self, partition: Partition, seconds_awake: float) -> None:
-        """Enforce `max.poll.interval.ms` on the batch in flight.
-
-        Only the last `seconds_awake` count, so that a handler is not blamed for the time in which
-        the process or the machine was suspended, or MongoDB had no primary.
-        """
-        limit = self._config.max_poll_interval
-        if min(partition.seconds_working, seconds_awake) > partition.time_limit:
-            is_registrys_fault = self._registry_watch.is_unanswered
-            raise SafeRetryError(
-                f"{partition.topic.handler.name} has been processing {partition.store} offset "
-                f"{partition.position} for longer than max.poll.interval.ms "
-                f"({limit:g} s). The consumer has stopped so that the partition can be reassigned. "
-                + (_REMEDY_FOR_REGISTRY if is_registrys_fault else _remedy_for_hanging(partition))
-            )
-
     def _refresh_watermarks(self) -> None:
         """Update the ends of the logs, which librdkafka learns only from its fetches."""
         suspended = []
@@ -476,6 +465,16 @@ class GroupConsumer:
             problem = "; ".join(["MongoDB has no primary", *sorted(errors)])
             self._reporter.report("primary", problem, grace=_ELECTION_GRACE)
         self._report_overdue_letter()
+        self._report_failed_fetches()
+
+    def _report_failed_fetches(self) -> None:
+        """Name one of the partitions whose fetches keep failing."""
+        fetcher = next((each for each in self._fetchers.values() if each.failures.is_lasting), None)
+        if fetcher is None:
+            self._reporter.resolve("fetch")
+        else:
+            problem = f"{fetcher.partition.store} cannot be fetched: {fetcher.failures.cause}"
+            self._reporter.report("fetch", problem)
 
     def _report_overdue_letter(self) -> None:
         """Name one of the partitions whose dead letter Kafka does not accept."""
@@ -567,17 +566,6 @@ class GroupConsumer:
                     with contextlib.suppress(OffsetMovedError):
                         partition.flush_offset()
         return [partition.store for partition in partitions]
-
-
-def _remedy_for_hanging(partition: Partition) -> str:
-    if (length := partition.list_length) > 1:  # its first message may well be a good one
-        return (
-            f"That offset begins a list of {length} messages, and the next start begins with "
-            "shorter lists. If this recurs, lower max_batch_size: 1 finds a message that hangs"
-        )
-    store = partition.store
-    command = skip_command(store.topic, store.partition, partition.position)
-    return f"If that message always hangs, get past it with {command}"
 
 
 def _run_of(message: Message) -> object:

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from confluent_kafka import Consumer, KafkaException, Message, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 
 from saferetry import events
 from saferetry._base import clock
@@ -23,6 +23,7 @@ from saferetry._base.unlogged import unlogged
 from saferetry._consumer.offsets.landmark import Landmark, LandmarkHistory
 from saferetry._consumer.offsets.refusal import Refusal
 from saferetry._consumer.offsets.store import EpochHistory, LogPosition
+from saferetry._consumer.polling.failed_fetches import FailedFetches
 from saferetry._consumer.processing.buffer import BufferPool
 from saferetry._consumer.processing.partition import Partition
 from saferetry._kafka.messages import offset_of
@@ -95,6 +96,7 @@ class Fetcher:
         is_fetching: While it is False, the partition is paused and polled messages are ignored.
         has_fetched: Whether fetching has ever started.
         rejection: Prevents fetching until `recover` has explained it.
+        failures: The fetches that have failed since the last one that succeeded.
     """
 
     def __init__(self, consumer: Consumer, partition: Partition, pool: BufferPool) -> None:
@@ -103,6 +105,7 @@ class Fetcher:
         self.is_fetching = False
         self.has_fetched = False
         self.rejection: Rejection | None = None
+        self.failures = FailedFetches()
         self._consumer = consumer
         self._pool = pool
         self._store = partition.store
@@ -120,6 +123,7 @@ class Fetcher:
         return (
             not self.is_fetching
             and self.rejection is None
+            and not self.failures.is_pausing
             and not (buffer and self.partition.is_retrying)
             and self._pool.needs_refill(buffer)
         )
@@ -211,6 +215,24 @@ class Fetcher:
             (consumed,) = self._consumer.position([self.topic_partition])
             if consumed.offset == end:
                 self._skip_to(LogPosition(end, _known(consumed.leader_epoch)))
+
+    def on_failed_fetch(self, error: KafkaError) -> None:
+        """Suspend fetching, to start again after a pause.
+
+        librdkafka would repeat the fetch by itself, but without a seek it does not report the end
+        of the log a second time. An idle partition would then never show that it has recovered.
+
+        Raises:
+            SafeRetryError: An error that is not known to pass has lasted too long.
+        """
+        self.suspend()
+        self.failures.add(error)
+        if self.failures.is_hopeless:
+            raise SafeRetryError(
+                f"Kafka has failed every fetch of {self._store} for {self.failures.seconds:.0f} s: "
+                f"{error.name()} ({error.str()}). Find the cause in that broker's log. The next "
+                "start continues from the stored offset"
+            ) from KafkaException(error)
 
     def reject(self, rejection: Rejection) -> None:
         """Stop fetching, because the position may not be in the log."""

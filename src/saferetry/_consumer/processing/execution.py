@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from typing import TypeVar
 
 from confluent_kafka import Message
 from pymongo.errors import ConnectionFailure
@@ -11,8 +12,10 @@ from pymongo.errors import ConnectionFailure
 from saferetry import events
 from saferetry._base import clock
 from saferetry._base.error_codes import classify, is_dns_outage
+from saferetry._base.steps import Steps
 from saferetry._consumer.processing.batch import Delivery, MessageBatch
 from saferetry._consumer.processing.buffered_attempts import BufferedAttempts, Unbuffer
+from saferetry._consumer.processing.waits import MongoDBWait
 from saferetry._consumer.topic import Topic
 from saferetry._driver.types import AnyClient
 from saferetry._idempotency.attempt import Attempt, DivergingReplays
@@ -35,6 +38,8 @@ from saferetry._retry.client_state import state_of
 from saferetry._runtime.blocking import StepRunner
 from saferetry._transaction.budget import RetryBudget
 
+T = TypeVar("T")
+
 # The seconds for which a partition may wait in a worker. Giving it back costs a run of the handler.
 PATIENCE = 2.0
 _MAX_TIMEOUTS = 20  # each doubles a statement's wait, which has long reached the budget by then
@@ -47,9 +52,13 @@ class YieldingBudget(RetryBudget):
 
     Running another handler beside the waiting one is no alternative. `workers=1` promises one
     handler at a time, and more of them would add load to a struggling server.
+
+    Attributes:
+        wait: The handler's statement in flight, or the transaction's start or end.
     """
 
     check_interval = 1.0  # nothing wakes a waiting worker when it is needed elsewhere
+    wait: MongoDBWait | None = None
     _retrying_since: float | None = None
     _stalled_since = math.inf
     _seconds_retried = 0.0
@@ -95,15 +104,27 @@ class YieldingBudget(RetryBudget):
         """Stop counting, because the statement has ended."""
         super().begin_own_time()
         self._stop_counting()
+        if self._is_handler_running:
+            self.wait = None
+
+    def end_own_time(self) -> None:
+        """Note the wait that begins, because the handler sends a statement or has ended."""
+        super().end_own_time()
+        self.wait = self.wait or MongoDBWait.begin()
 
     def on_attempt_end(self) -> None:
         """Stop counting, because the commit has ended."""
         super().on_attempt_end()
         self._stop_counting()
+        self.wait = None
 
     def on_attempt_start(self) -> None:
         """Count from zero."""
         self._seconds_retried = 0.0
+
+    def on_transaction_start(self) -> None:
+        """Note the wait that lasts until the handler begins to run."""
+        self.wait = MongoDBWait.begin()
 
     def _stop_counting(self) -> None:
         self._seconds_retried = self.seconds_retrying
@@ -133,7 +154,8 @@ class BatchExecutor:
         self.app = app
         self.topic = topic
         self.client = client
-        self.run_steps = run_steps
+        self._runner = run_steps
+        self._own_wait: MongoDBWait | None = None
         self._is_worker_needed = is_worker_needed
         self._is_cancelled = False
         self._budget = YieldingBudget(0.0, self._should_yield)
@@ -149,6 +171,24 @@ class BatchExecutor:
         """The time since the latest attempt began, without that for retries. Thread-safe."""
         retrying = self._budget.seconds_retrying
         return clock.monotonic() - self._attempt_started_at - retrying
+
+    @property
+    def attempt_started_at(self) -> float:
+        """The monotonic time at which the latest attempt began. Thread-safe."""
+        return self._attempt_started_at
+
+    @property
+    def mongodb_wait(self) -> MongoDBWait | None:
+        """The transaction's statement or saferetry's own operation in flight. Thread-safe."""
+        return self._own_wait or self._budget.wait
+
+    def run_steps(self, steps: Steps[T], /) -> T:
+        """Run saferetry's own MongoDB operations, and show them in `mongodb_wait`."""
+        self._own_wait = MongoDBWait.begin()
+        try:
+            return self._runner(steps)
+        finally:
+            self._own_wait = None
 
     def handler_batch(self, messages: list[Message]) -> MessageBatch:
         """Return a batch that delivers consecutive messages to the handler."""
@@ -222,7 +262,7 @@ class BatchExecutor:
             with preparing_attempt():
                 if decoder is not None:
                     as_list = self.topic.takes_list
-                    undecodable = batch.decode(decoder, self.run_steps, as_list=as_list)
+                    undecodable = batch.decode(decoder, self._runner, as_list=as_list)
                 outcome = undecodable or self._attempt(batch, store)
             if isinstance(outcome, Committed):
                 self.emit("done")
@@ -296,13 +336,15 @@ class BatchExecutor:
 
     def _attempt(self, batch: MessageBatch, store: CompletionStore) -> Outcome:
         if self._buffered is not None and not isinstance(batch.deliveries[0].argument, Failure):
+            self._budget.on_transaction_start()
             steps = self._buffered.run(batch, store, self._budget)
         elif self.topic.uses_transaction:
+            self._budget.on_transaction_start()
             steps = Attempt(batch, self.client, store, self._budget).run()
         else:
             steps = batch.call_without_transaction()
         try:
-            outcome = self.run_steps(steps)
+            outcome = self._runner(steps)
         except BaseException as exc:
             batch.spans.end(exc)
             raise

@@ -28,6 +28,7 @@ from saferetry._consumer.processing.failures import (
     FailurePolicy,
     PostponedError,
 )
+from saferetry._consumer.processing.waits import MongoDBWait
 from saferetry._consumer.topic import Topic
 from saferetry._driver.types import AnyClient
 from saferetry._idempotency.model import Committed, Failed, Retry, Unavailable
@@ -133,10 +134,10 @@ class Partition:
         self.rejections: Rejections | None = None
         self.has_overdue_letter = False
 
-        self._run_steps = run_steps
         self._are_all_blocked = are_all_blocked
         self._poll_interval = poll_interval
         self._executor = BatchExecutor(store.app, topic, client, run_steps, is_worker_needed)
+        self._run_steps = self._executor.run_steps
         self._failures = FailurePolicy(self._executor, store, dead_letters)
         self._is_revoked = False
         # The first unprocessed offset. It passes the stored one if handlers touch no data.
@@ -181,6 +182,16 @@ class Partition:
     def seconds_working(self) -> float:
         """That time, without failed attempts and the retries of statements. Thread-safe."""
         return min(self.seconds_in_flight or 0.0, self._executor.seconds_working)
+
+    @property
+    def working_since(self) -> float:
+        """The monotonic time from which `seconds_working` counts. Thread-safe."""
+        return max(self._in_flight_since or -math.inf, self._executor.attempt_started_at)
+
+    @property
+    def mongodb_wait(self) -> MongoDBWait | None:
+        """The transaction's statement or saferetry's own operation in flight. Thread-safe."""
+        return self._executor.mongodb_wait
 
     @property
     def time_limit(self) -> float:

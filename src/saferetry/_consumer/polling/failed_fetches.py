@@ -1,0 +1,70 @@
+"""Telling a partition whose fetches keep failing from one that has had a few errors."""
+
+from __future__ import annotations
+
+import math
+
+from confluent_kafka import KafkaError
+
+from saferetry._base import clock
+from saferetry._kafka.errors import is_transient_kafka_error
+
+# All durations are in seconds.
+_PAUSE = 1.0  # before the next fetch
+_GRACE = 15.0  # after which the worker is not ready
+_PATIENCE = 60.0  # after which an error that is not known to pass ends it
+# A series also ends without an answer, as when the partition stops fetching for lack of room.
+_FORGET_AFTER = 30.0
+
+
+class FailedFetches:
+    """One partition's unbroken series of failed fetches, which may be empty. Not thread-safe.
+
+    Attributes:
+        cause: The name of the latest error.
+    """
+
+    def __init__(self) -> None:
+        self.cause = ""
+        self._first = self._first_unlisted = math.inf
+        self._latest = -math.inf
+
+    @property
+    def is_pausing(self) -> bool:
+        """Whether it is too early to fetch again."""
+        return clock.monotonic() - self._latest < _PAUSE
+
+    @property
+    def is_lasting(self) -> bool:
+        """Whether the fetches have failed for longer than is routine."""
+        return self._is_current and self._latest - self._first >= _GRACE
+
+    @property
+    def is_hopeless(self) -> bool:
+        """Whether they have failed for so long, always with unlisted errors, as to give up."""
+        return self._latest - self._first_unlisted >= _PATIENCE
+
+    @property
+    def seconds(self) -> float:
+        """The time between the first failure and the latest."""
+        return max(0.0, self._latest - self._first)
+
+    @property
+    def _is_current(self) -> bool:
+        return clock.monotonic() - self._latest <= _FORGET_AFTER
+
+    def add(self, error: KafkaError) -> None:
+        """Continue the series with a fetch that has just failed, or begin one."""
+        now = clock.monotonic()
+        if not self._is_current:
+            self._first, self._first_unlisted = now, math.inf
+        if is_transient_kafka_error(error):
+            self._first_unlisted = math.inf
+        else:
+            self._first_unlisted = min(self._first_unlisted, now)
+        self._latest = now
+        self.cause = error.name()
+
+    def clear(self) -> None:
+        """End the series, because a fetch has brought a message or the end of the log."""
+        self._latest = -math.inf

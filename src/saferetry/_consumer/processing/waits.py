@@ -1,0 +1,26 @@
+"""The waits for MongoDB that a batch shows to the polling thread, which supervises it."""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import dataclass
+
+from saferetry._base import clock
+
+
+@dataclass(frozen=True, slots=True)
+class MongoDBWait:
+    """One of saferetry's own operations, or a statement of a handler's transaction, in flight.
+
+    Attributes:
+        since: The monotonic time at which it began.
+        thread: The ID of the thread that began it.
+    """
+
+    since: float
+    thread: int
+
+    @classmethod
+    def begin(cls) -> MongoDBWait:
+        """Return a wait that this thread begins now."""
+        return cls(clock.monotonic(), threading.get_ident())
