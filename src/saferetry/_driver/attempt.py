@@ -84,6 +84,9 @@ class DriverAttempt(TimeoutBackoff):
         """Make the next `run` a single attempt at the same command, with the same `txnNumber`."""
         self._retryable = self._is_read  # for a retryable write, `run` takes a new txnNumber
         self._retrying = True
+        # The driver would raise the last error again instead of retrying a write on a standalone.
+        # Without a `txnNumber`, the retry loop comes here only if the write has never been sent.
+        self._always_retryable = not (self._is_read or self._had_txn_number)
         if self._bulk is not None:
             self._bulk.retrying = True
         self._attempt_number = 1

@@ -1,0 +1,52 @@
+"""A write waits for a standalone server, but is never sent to it twice."""
+
+import pytest
+from pymongo import InsertOne, UpdateMany, common
+from pymongo.errors import AutoReconnect
+
+from saferetry import events
+from tests.retry.loops import INCREMENT
+from tests.support.driving import done
+from tests.support.store import Store
+
+WRITES = {
+    "update_one": (lambda orders: orders.update_one({"_id": 0}, INCREMENT), [1, 0, 0]),
+    "update_many": (lambda orders: orders.update_many({}, INCREMENT), [1, 1, 1]),
+    "bulk_write": (
+        lambda orders: orders.bulk_write(
+            [UpdateMany({}, INCREMENT), InsertOne({"_id": 3, "n": 7})]
+        ),
+        [1, 1, 1, 7],
+    ),
+}
+pytestmark = pytest.mark.parametrize("kind", WRITES)
+
+
+@pytest.fixture
+def store(api, proxy, standalone, monkeypatch):
+    """A store whose server is away for longer than the driver waits for it."""
+    monkeypatch.setattr(common, "SERVER_SELECTION_TIMEOUT", 0.1)
+    with standalone.direct() as admin:
+        yield Store(api, proxy(mode="refuse_new", target_port=standalone.port), admin)
+
+
+async def test_write_outlasts_the_outage(store, request, kind):
+    write, expected = WRITES[kind]
+    request.addfinalizer(events.listen(lambda _event: store.proxy.recover()))
+    await done(write(store.orders()))
+    assert store.values() == expected
+
+
+async def test_write_that_was_received_after_the_outage_is_not_resent(store, request, kind):
+    def come_back(_event):
+        stop_listening()
+        store.proxy.recover()
+        store.lose_replies("update", times=1)
+
+    write, expected = WRITES[kind]
+    stop_listening = events.listen(come_back)
+    request.addfinalizer(stop_listening)
+    with pytest.raises(AutoReconnect):
+        await done(write(store.orders()))
+    assert store.log.sends("update") == 1
+    assert store.values() == expected[:3]
