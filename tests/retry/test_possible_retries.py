@@ -1,8 +1,10 @@
 """A write with the filter of a failed one is reported, or refused under `refuse_repeats`."""
 
 import asyncio
+import enum
 import logging
 import pickle
+import random
 import sys
 import uuid
 from dataclasses import fields
@@ -243,9 +245,9 @@ async def test_minute_ends_when_the_call_begins(
         guard.same_filter.memory.sweep()  # as another task's write would
         return select_server(*args, **kwargs)
 
-    await lose(store, lambda: orders.update_many({}, INCREMENT))
+    await lose(store, lambda: orders.update_many({}, push()))
     monkeypatch.setattr(client, "_select_server", select_slowly)
-    result = await outcome(caplog, lambda: orders.update_many({}, INCREMENT))
+    result = await outcome(caplog, lambda: orders.update_many({}, push()))
     assert result == ("refused" if refuses else "reported")
 
 
@@ -373,6 +375,100 @@ def test_harmless_retry_of_many_ranges_costs_a_few_lines_for_each(store, orders)
     with pytest.raises(AutoReconnect):
         orders.bulk_write(requests)
     assert count_lines(lambda: orders.bulk_write(requests)) < 50 * len(requests)
+
+
+@by_default
+@pytest.mark.parametrize("order", ["rising", "falling", "shuffled"])
+@pytest.mark.parametrize("calls", ["one", "separate"])
+async def test_retry_of_disjoint_ranges_compares_each_with_a_few_others(
+    store, orders, caplog, driven_clock, order, calls
+):
+    comparisons = []
+
+    class Bound(int):
+        __hash__ = int.__hash__
+
+        def __eq__(self, other):  # with which each comparison of two tuples begins
+            comparisons.append(None)
+            return int(self) == int(other)
+
+    starts = list(range(200))
+    if order == "falling":
+        starts.reverse()
+    elif order == "shuffled":
+        random.Random(0).shuffle(starts)
+
+    def bulks():
+        requests = [UpdateMany(between(Bound(each), Bound(each + 1)), push()) for each in starts]
+        return [requests] if calls == "one" else [[request] for request in requests]
+
+    with store.fail("update", writeConcernError={"code": 64, "errmsg": "timed out"}):
+        for bulk in bulks():
+            with pytest.raises(BulkWriteError):
+                await done(orders.bulk_write(bulk))
+    caplog.set_level(logging.INFO, "saferetry")
+    for bulk in bulks():
+        await done(orders.bulk_write(bulk))
+
+    reports = [each for each in caplog.messages if "has the filter of an earlier one" in each]
+    assert len(reports) == len(bulks())
+    assert len(comparisons) < 80 * len(starts)
+
+
+@with_setting
+async def test_each_failed_range_is_found_among_nested_and_disjoint_ones(store, orders, caplog):
+    draw = random.Random(0)
+    starts = [draw.randrange(300) for _ in range(30)]
+    failed = [(start, start + draw.choice([1, 2, 40])) for start in starts]
+    await lose(
+        store, lambda: orders.bulk_write([UpdateMany(between(*each), push()) for each in failed])
+    )
+    for point in range(0, 350, 3):
+        result = await outcome(
+            caplog, lambda point=point: orders.update_many(between(point, point + 1), push())
+        )
+        assert (result == "refused") == any(low <= point < high for low, high in failed), point
+
+
+class Grade(enum.StrEnum):
+    """Ordered by rank, and only among its members."""
+
+    LOW = "low"
+    HIGH = "high"
+
+    def __lt__(self, other):
+        members = list(Grade)
+        return members.index(self) < members.index(Grade(other))
+
+    __le__ = __gt__ = __ge__ = __lt__
+
+
+@by_default
+@pytest.mark.parametrize("bounds", [(Grade.HIGH, "m"), ("m", Grade.HIGH)], ids=["enum", "string"])
+async def test_bound_that_cannot_be_compared_changes_no_outcome(store, orders, bounds):
+    first, second = ({"state": {"$lt": bound}} for bound in bounds)
+    await lose(store, lambda: orders.update_many(first, ASSIGNMENT))
+    await lose(store, lambda: orders.update_many(second, ASSIGNMENT))
+    assert (await done(orders.update_many(second, push()))).acknowledged
+
+
+@by_default
+async def test_stored_value_that_cannot_be_compared_does_not_replace_the_error(store, orders):
+    update = INCREMENT | {"$set": {"state": Grade.LOW}}
+    await lose(store, lambda: orders.update_many({"state": {"$lt": "z"}}, update))
+    assert store.values() == [1, 1, 1]
+
+
+async def test_bound_that_cannot_be_compared_hides_no_other_statement(
+    store, orders, refuses, caplog
+):
+    def write(*queries):
+        return orders.bulk_write([UpdateMany(query, push()) for query in queries])
+
+    with_string = {"state": {"$lt": "m"}}
+    await lose(store, lambda: write({"state": {"$lt": Grade.HIGH}}, with_string, {"t": 1}))
+    result = await outcome(caplog, lambda: write(with_string, {"t": 1}))
+    assert result == ("refused" if refuses else "reported")
 
 
 @by_default

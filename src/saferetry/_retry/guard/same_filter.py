@@ -4,6 +4,9 @@ After such a write has ended with an unknown outcome, a possible retry is the sa
 that kind with the same collection and filter. Ranges count as the same if they overlap, because a
 loop may compute them from the clock. That write may just as well be new work, so it is refused only
 under `refuse_repeats`, and otherwise reported.
+
+A bound may be an object of the application's, whose comparison can raise anything. That statement
+then matches nothing, and the others of its call are still compared.
 """
 
 from __future__ import annotations
@@ -12,8 +15,9 @@ import datetime as dt
 import logging
 import math
 import threading
-from bisect import bisect_left, insort
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import filterfalse
 from operator import attrgetter
@@ -86,7 +90,8 @@ class Failure:
     Attributes:
         namespace: its collection.
         ranges: those of its filter; at least one.
-        high: the end of the first.
+        order: the end and then the start of the first.
+        lowest: the lowest start of a first range, among this failure and those sorted after it.
         servers: those of its client.
         caller: the thread or task that has sent it.
         failed_at: when its call ended. A call that was under way by then is no retry.
@@ -97,7 +102,8 @@ class Failure:
 
     namespace: Namespace
     ranges: tuple[_Range, ...]
-    high: tuple[Any, ...]
+    order: tuple[object, object]
+    lowest: tuple[Any, ...]
     servers: frozenset[object]
     caller: Caller
     failed_at: float
@@ -109,9 +115,10 @@ class Failure:
         return now >= max(self.refuses_until, self.reports_until)
 
 
-# By collection, then by the kind of write and its filter without the bounds, and sorted by `high`.
+# By collection, then by the kind of write and its filter without the bounds, and sorted by `order`.
 Failures: TypeAlias = dict[Namespace, dict[object, list[Failure]]]
-_HIGH = attrgetter("high")
+_ORDER = attrgetter("order")
+_LOWEST = attrgetter("lowest")
 
 
 class _Memory(threading.local):
@@ -148,20 +155,34 @@ def remember(
     now = clock.monotonic()
     caller = Caller()
     for write in filter(is_multi, writes):
-        if write.namespace.collection not in _OWN_COLLECTIONS:  # those are safe to repeat
+        if write.namespace.collection in _OWN_COLLECTIONS:  # those are safe to repeat
+            continue
+        with suppress(Exception):
             key, ranges = _describe(write, codec)
             failures = memory.failures.setdefault(write.namespace, {}).setdefault(key, [])
             failure = Failure(
                 namespace=write.namespace,
                 ranges=ranges,
-                high=ranges[0].high,
+                order=(ranges[0].high, ranges[0].low),
+                lowest=ranges[0].low,
                 servers=servers,
                 caller=caller,
                 failed_at=now,
                 refuses_until=now + REFUSAL_WINDOW,
                 reports_until=now + REFUSAL_WINDOW,
             )
-            insort(failures, failure, key=_HIGH)
+            _insert(failure, failures)
+
+
+def _insert(failure: Failure, failures: list[Failure]) -> None:
+    """Keep the order, and correct `lowest` only as far back as it changes."""
+    index = bisect_right(failures, failure.order, key=_ORDER)
+    if index < len(failures):
+        failure.lowest = min(failure.lowest, failures[index].lowest)
+    failures.insert(index, failure)
+    while index and failure.lowest < failures[index - 1].lowest:
+        index -= 1
+        failures[index].lowest = failure.lowest
 
 
 class Retries:
@@ -216,20 +237,23 @@ class Retries:
         self, writes: Iterable[WriteOperation], until: Callable[[Failure], float]
     ) -> Iterator[Failure]:
         for write in writes:
-            key, ranges = _describe(write, self._codec)
-            candidates = self._failures[write.namespace].get(key, [])
-            low, high = ranges[0]
-            # A job that works through ranges has left the failed ones behind. One that returns
-            # to them checks each failed range that ends after its own begins.
-            for failure in candidates[bisect_left(candidates, low, key=_HIGH) :]:
-                if (
-                    failure.failed_at <= self._began < until(failure)
-                    and failure.ranges[0].low <= high
-                    and all(map(_Range.overlaps, ranges, failure.ranges))
-                    and failure.caller.is_current
-                    and not failure.servers.isdisjoint(self._servers)
-                ):
-                    yield failure
+            with suppress(Exception):
+                key, ranges = _describe(write, self._codec)
+                failures = self._failures[write.namespace].get(key, [])
+                for failure in _near(ranges[0], failures):
+                    if (
+                        failure.failed_at <= self._began < until(failure)
+                        and all(map(_Range.overlaps, ranges, failure.ranges))
+                        and failure.caller.is_current
+                        and not failure.servers.isdisjoint(self._servers)
+                    ):
+                        yield failure
+
+
+def _near(first: _Range, failures: list[Failure]) -> list[Failure]:
+    """Return the failures whose first range may overlap this one: few, if theirs are disjoint."""
+    start = bisect_left(failures, (first.low,), key=_ORDER)
+    return failures[start : bisect_right(failures, first.high, start, key=_LOWEST)]
 
 
 def _describe(write: WriteOperation, codec: CodecOptions[Any]) -> tuple[object, tuple[_Range, ...]]:
