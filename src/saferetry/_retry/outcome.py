@@ -24,7 +24,8 @@ from saferetry._driver.bulk import Bulk, write_errors_in
 from saferetry._driver.types import Document
 
 _EFFECT_COUNTERS = ("nInserted", "nUpserted", "nModified", "nRemoved", "nDeleted")
-_NOT_PRIMARY = {Code.NOT_WRITABLE_PRIMARY, Code.NOT_PRIMARY_NO_SECONDARY_OK}
+# A mongod checks for these before it runs a command, but a mongos may have reached other shards.
+_CHECKED_FIRST = {Code.NOT_WRITABLE_PRIMARY, Code.NOT_PRIMARY_NO_SECONDARY_OK, Code.KEY_NOT_FOUND}
 
 # Transient, but somebody has asked for the operation to end, or its `txnNumber` is superseded.
 _FINAL_CODES = {
@@ -95,7 +96,7 @@ def leaves_outcome_unknown(exc: PyMongoError, *, is_mongos: bool, was_resent: bo
         return classify(exc).is_infrastructure
     if was_rejected(details) or code == Code.UNAUTHORIZED:
         return was_resent
-    if code in _NOT_PRIMARY:
+    if code in _CHECKED_FIRST:
         return was_resent or is_mongos
     is_unnamed = details.get("codeName", "Location").startswith("Location")
     return classify(exc).is_infrastructure or is_unnamed

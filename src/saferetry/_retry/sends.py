@@ -22,8 +22,7 @@ from saferetry._driver.session import CommandObserver
 from saferetry._driver.types import Address, Command, Document
 from saferetry._retry.client_state import ClientState, new_paced_call
 from saferetry._retry.deadlines.operation_budget import OperationBudget
-from saferetry._retry.guard import same_filter
-from saferetry._retry.guard.multi_write import MultiWrite, multi_write_of
+from saferetry._retry.guard.multi_write import MultiWrite, multi_write_of, start_call
 from saferetry._retry.outcome import is_load_shedding, is_shard_failure, was_rejected
 from saferetry._retry.pacing import PacedCall
 from saferetry._retry.resend.earlier_copies import check_no_copy_is_running
@@ -45,7 +44,6 @@ class SendHistory(CommandObserver):
         is_safe_to_resend: whether that command only reads, or the server would recognize it.
         connection: where that command was sent.
         multi_write: the guard's view of the operation, if it may write several documents.
-        earlier_failures: the multi-document writes that had failed when the operation began.
         failures: how many attempts have failed. The driver's own retries do not count.
         network_error: the latest one, which the error of a later attempt may hide.
         standalone: the server's address, if it has turned out not to support retryable writes.
@@ -63,12 +61,12 @@ class SendHistory(CommandObserver):
 
     def __init__(self, operation: Operation, state: ClientState) -> None:
         self.operation = operation
-        self.earlier_failures = same_filter.memory.failures
+        self._start = start_call(operation)
         self._client_state = state
         self.attempt = new_attempt(operation, self, self._make_resend_safe)
         self.budget = OperationBudget(operation, self.attempt, state)
         if operation.bulk is not None:
-            self.multi_write = MultiWrite(operation)
+            self.multi_write = MultiWrite(operation, self._start)
 
     @property
     def is_mongos(self) -> bool:
@@ -110,9 +108,9 @@ class SendHistory(CommandObserver):
         if not (self._client_state.has_authenticated or connection.supports_retryable_writes):
             self.standalone = connection.address
         if not is_retryable and self.txn_number is None and not operation.is_read:
-            self.multi_write = self.multi_write or multi_write_of(operation, command)
+            self.multi_write = self.multi_write or multi_write_of(operation, self._start, command)
         if self.multi_write:
-            self.multi_write.on_command(connection, self.earlier_failures, self.budget.started)
+            self.multi_write.on_command(connection)
         attempt.command = command
         self.connection = connection
         attempt.was_sent = True

@@ -21,6 +21,7 @@ from tests.suites.sharded.writes import (
     no_primary,
     orders,
 )
+from tests.support import fail_command
 from tests.support.driving import done
 from tests.support.service import Service
 from tests.support.sharded import ShardedCluster
@@ -88,3 +89,13 @@ async def test_rebuilt_retry_through_mongos_is_reported_or_refused(
         await write()
     assert {len(log) for log in service.stored("log", "orders")} == {1 if refuses else 2}
     assert len(reports_in(caplog)) == (0 if refuses else 1)
+
+
+async def test_missing_key_through_mongos_does_not_prove_that_nothing_was_written(
+    service, admin, orders
+):
+    fault = fail_command(admin, app_name=service.app.name, commands=["update"], errorCode=211)
+    with fault, pytest.raises(PyMongoError):
+        await done(orders.update_many({}, INCREMENT))
+    with pytest.raises(RetryRefusedError):
+        await done(orders.update_many({}, INCREMENT))
