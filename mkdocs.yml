@@ -74,7 +74,11 @@ nav:
       - contributing/relay.md
       - contributing/how-it-is-tested.md
       - contributing/benchmarks.md
-hooks: [docs/command_help.py, docs/offline_search.py, docs/wrong_and_right.py]
+hooks:
+  - docs/changelog_links.py
+  - docs/command_help.py
+  - docs/offline_search.py
+  - docs/wrong_and_right.py
 extra:
   homepage: index.html
   # Written by offline_search.py. Under any other name, the plugin "offline" adds one from a CDN.
