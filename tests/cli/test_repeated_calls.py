@@ -182,7 +182,8 @@ def test_the_remedies_for_an_overdue_call_lead_to_the_repeated_ones(healthy, out
     outbox.update_one({}, {"$set": {"ts": Timestamp(1, 1), **earlier}})
     (problem,) = json.loads(run_cli("status", REFERENCE, "--json").stdout)["problems"]
     assert problem["kind"] == kind
-    assert healthy["id"] in run_cli(*problem["remedies"][-1]["command"].split()[1:]).stdout
+    assert problem["remedies"][-1]["command"] == f"saferetry calls list {REFERENCE}"
+    assert healthy["id"] in calls("list").stdout
 
 
 def test_the_list_does_not_read_the_backlog_behind_a_repeated_call(mongod, outbox, expose):

@@ -107,7 +107,7 @@ def find_repeated(
     scopes = [IS_CALL] if ids else (yield from _attempted_ranges(store, function))
     calls: list[ParkedCall] = []
     for scope in scopes:
-        condition = scope | _IS_REPEATED
+        condition = {**scope, **_IS_REPEATED}
         calls += yield from _find(store, condition, ids, function, with_arguments=with_arguments)
     calls.sort(key=lambda call: call.recorded)
     return [replace(call, is_repeated=True) for call in calls]
