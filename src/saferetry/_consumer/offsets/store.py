@@ -36,6 +36,7 @@ from saferetry._base.steps import Steps
 from saferetry._consumer.offsets.landmark import Landmark, LandmarkHistory
 from saferetry._consumer.offsets.missing import MissingOffset, lost_offset
 from saferetry._consumer.offsets.refusal import Refusal, stored_refusal
+from saferetry._consumer.offsets.waits import MongoDBWait
 from saferetry._driver.types import AnyClient, AnyCollection, AnySession, in_session
 from saferetry._idempotency.model import AlreadyCompletedError, CompletionStore
 from saferetry._identity.call import CallIdentity
@@ -132,6 +133,7 @@ class OffsetStore(CompletionStore):
         epochs: Provides the leader epoch to store with a new offset.
         landmarks: Provides the landmark to store with it.
         partition_count: The size of the topic, which is stored with a partition's first offset.
+        wait: The lookup of `seems_complete`, while it is in flight.
     """
 
     def __init__(
@@ -155,6 +157,7 @@ class OffsetStore(CompletionStore):
         self.epochs = EpochHistory()
         self.landmarks = LandmarkHistory()
         self.partition_count = 0
+        self.wait: MongoDBWait | None = None
         self._collection = collection
         self._cluster_id = cluster_id
         self._id = {"app": app, "topic": topic, "id": topic_id, "partition": partition}
@@ -225,6 +228,14 @@ class OffsetStore(CompletionStore):
             OffsetMovedError: The stored offset has changed, so the batch is out of date.
         """
         yield from self.check_unchanged(session)
+
+    def seems_complete(self, identity: CallIdentity, /) -> Steps[bool]:
+        """Look the offset up between two statements, and show that the handler waits for that."""
+        self.wait = MongoDBWait.begin()
+        try:
+            return (yield from super().seems_complete(identity))
+        finally:
+            self.wait = None
 
     def find_linearizable(self, _identity: CallIdentity, /) -> Steps[None]:
         """Like `find`, but wait for a commit that is under way."""

@@ -13,9 +13,9 @@ from saferetry import events
 from saferetry._base import clock
 from saferetry._base.error_codes import classify, is_dns_outage
 from saferetry._base.steps import Steps
+from saferetry._consumer.offsets.waits import MongoDBWait
 from saferetry._consumer.processing.batch import Delivery, MessageBatch
 from saferetry._consumer.processing.buffered_attempts import BufferedAttempts, Unbuffer
-from saferetry._consumer.processing.waits import MongoDBWait
 from saferetry._consumer.topic import Topic
 from saferetry._driver.types import AnyClient
 from saferetry._idempotency.attempt import Attempt, DivergingReplays

@@ -18,6 +18,7 @@ from saferetry._base.log_limit import Throttle
 from saferetry._base.logins import Rejections, add_failure, is_atlas_refusal
 from saferetry._base.unlogged import unlogged
 from saferetry._consumer.offsets.store import OffsetMovedError, OffsetStore
+from saferetry._consumer.offsets.waits import MongoDBWait
 from saferetry._consumer.processing.batch import MessageBatch
 from saferetry._consumer.processing.batch_limit import BatchLimit
 from saferetry._consumer.processing.buffer import MessageBuffer
@@ -28,7 +29,6 @@ from saferetry._consumer.processing.failures import (
     FailurePolicy,
     PostponedError,
 )
-from saferetry._consumer.processing.waits import MongoDBWait
 from saferetry._consumer.topic import Topic
 from saferetry._driver.types import AnyClient
 from saferetry._idempotency.model import Committed, Failed, Retry, Unavailable
@@ -191,7 +191,7 @@ class Partition:
     @property
     def mongodb_wait(self) -> MongoDBWait | None:
         """The transaction's statement or saferetry's own operation in flight. Thread-safe."""
-        return self._executor.mongodb_wait
+        return self._executor.mongodb_wait or self.store.wait
 
     @property
     def time_limit(self) -> float:
