@@ -3,9 +3,11 @@
 import pytest
 from pymongo import InsertOne, UpdateMany, common
 from pymongo.errors import AutoReconnect
+from pymongo.server_selectors import writable_server_selector
 
 from saferetry import events
 from tests.retry.loops import INCREMENT
+from tests.support import PATIENCE
 from tests.support.driving import done
 from tests.support.store import Store
 
@@ -34,6 +36,17 @@ async def test_write_outlasts_the_outage(store, request, kind):
     write, expected = WRITES[kind]
     request.addfinalizer(events.listen(lambda _event: store.proxy.recover()))
     await done(write(store.orders()))
+    assert store.values() == expected
+
+
+async def test_write_outlasts_a_connection_that_is_closed_during_its_handshake(store, kind):
+    write, expected = WRITES[kind]
+    store.proxy.recover()
+    orders = store.orders(serverSelectionTimeoutMS=int(1000 * PATIENCE))
+    client = orders.database.client
+    await done(client._select_server(writable_server_selector, None, "test"))  # only the monitor
+    with store.fail("hello", "isMaster", times=1, closeConnection=True):
+        await done(write(orders))
     assert store.values() == expected
 
 

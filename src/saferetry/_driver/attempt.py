@@ -116,7 +116,8 @@ class DriverAttempt(TimeoutBackoff):
     def _send_write(self, session: AnySession, conn: Any, is_retryable: bool) -> Any:  # noqa: FBT001
         # PyMongo 4.9 to 4.20 omits the txnNumber while another thread's error has the server
         # marked unknown, because it consults the server description and not the connection.
-        if not is_retryable:
+        # With `_always_retryable` it checks neither, and would send a txnNumber to a standalone.
+        if not is_retryable or self._always_retryable:
             is_retryable = self._had_txn_number or (
                 self._needs_txn_number and Connection(conn).supports_retryable_writes
             )
