@@ -2,5 +2,5 @@
 
 
 def on_page_markdown(markdown: str, **_: object) -> str:
-    """Replace the file's name. A page links to the file itself, for those who read it in a clone."""
+    """Replace the file's name, to which a page links for those who read it in a clone."""
     return markdown.replace("../CHANGELOG.md", "changes.md")

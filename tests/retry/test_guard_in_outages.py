@@ -55,6 +55,7 @@ async def test_prompt_retry_is_refused_however_long_it_waits(
         driven_clock.advance(70)
         assert not multi_write._recent_failures()  # which also forgets it, as any other write would
 
+    monkeypatch.setattr(multi_write, "_failures", set())  # without those of other tests
     orders = store.orders(**options)
     await lose_reply(store, lambda: write(orders))
     during_next_wait(orders, monkeypatch, outlast_the_minute)

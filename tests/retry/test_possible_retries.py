@@ -453,6 +453,22 @@ async def test_bound_that_cannot_be_compared_changes_no_outcome(store, orders, b
 
 
 @by_default
+async def test_time_limit_that_expires_during_a_comparison_is_not_swallowed(store, orders):
+    class SoftTimeLimitError(Exception):
+        pass
+
+    class Interrupted(int):
+        def __lt__(self, other):
+            raise SoftTimeLimitError  # as a signal handler can at any moment
+
+        __le__ = __gt__ = __ge__ = __lt__
+
+    await lose(store, lambda: orders.update_many({"n": {"$lt": 5}}, push()))
+    with pytest.raises(SoftTimeLimitError):
+        await done(orders.update_many({"n": {"$gt": Interrupted(1)}}, push()))
+
+
+@by_default
 async def test_stored_value_that_cannot_be_compared_does_not_replace_the_error(store, orders):
     update = INCREMENT | {"$set": {"state": Grade.LOW}}
     await lose(store, lambda: orders.update_many({"state": {"$lt": "z"}}, update))

@@ -5,8 +5,8 @@ that kind with the same collection and filter. Ranges count as the same if they 
 loop may compute them from the clock. That write may just as well be new work, so it is refused only
 under `refuse_repeats`, and otherwise reported.
 
-A bound may be an object of the application's, whose comparison can raise anything. That statement
-then matches nothing, and the others of its call are still compared.
+A bound may be an object of the application's, whose comparison raises. That statement then matches
+nothing, and the others of its call are still compared.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from saferetry._base import clock, own_collections
 from saferetry._base.log_limit import POSSIBLE_RETRIES
 from saferetry._driver.bulk import Namespace, WriteOperation
 from saferetry._retry.guard.caller import Caller
-from saferetry._retry.guard.write_analysis import in_utc, is_multi
+from saferetry._retry.guard.write_analysis import COMPARISON_ERRORS, in_utc, is_multi
 from saferetry._retry.guard.write_comparison import digest_of_filters
 from saferetry._retry.resend.effects import COMPARISONS
 
@@ -157,7 +157,7 @@ def remember(
     for write in filter(is_multi, writes):
         if write.namespace.collection in _OWN_COLLECTIONS:  # those are safe to repeat
             continue
-        with suppress(Exception):
+        with suppress(*COMPARISON_ERRORS):
             key, ranges = _describe(write, codec)
             failures = memory.failures.setdefault(write.namespace, {}).setdefault(key, [])
             failure = Failure(
@@ -237,7 +237,7 @@ class Retries:
         self, writes: Iterable[WriteOperation], until: Callable[[Failure], float]
     ) -> Iterator[Failure]:
         for write in writes:
-            with suppress(Exception):
+            with suppress(*COMPARISON_ERRORS):
                 key, ranges = _describe(write, self._codec)
                 failures = self._failures[write.namespace].get(key, [])
                 for failure in _near(ranges[0], failures):
