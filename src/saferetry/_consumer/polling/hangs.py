@@ -100,6 +100,8 @@ class HangWatch:
             for partition in partitions
             if partition.seconds_in_flight is not None
         }
+        if self._stopwatches and is_async(self._client):
+            self._ask_loop()
         overdue = None
         for partition, stopwatch in self._stopwatches.items():
             if stopwatch.counted > partition.time_limit:
@@ -143,16 +145,18 @@ class HangWatch:
 
     def _is_held_up(self, thread: int) -> bool:
         """Return whether other code keeps an operation from going on, and so from timing out."""
-        return self._is_loop_blocked() if is_async(self._client) else _runs_other_code(thread)
+        if not is_async(self._client):
+            return _runs_other_code(thread)
+        # Sooner than a wait is slow, so that one in a blocked loop is not excused even briefly.
+        asked_at = self._loop_asked_at
+        return asked_at is not None and clock.monotonic() - asked_at > self._patience / 2
 
-    def _is_loop_blocked(self) -> bool:
-        if (asked_at := self._loop_asked_at) is not None:
-            return clock.monotonic() - asked_at > self._patience
-        if (loop := event_loop_of(self._client)) is not None:
+    def _ask_loop(self) -> None:
+        """Have the client's event loop show that it runs, unless it has yet to answer."""
+        if self._loop_asked_at is None and (loop := event_loop_of(self._client)) is not None:
             self._loop_asked_at = clock.monotonic()
             with contextlib.suppress(RuntimeError):  # a closed loop never answers
                 loop.call_soon_threadsafe(self._on_answer_of_loop)
-        return False
 
     def _on_answer_of_loop(self) -> None:
         self._loop_asked_at = None
