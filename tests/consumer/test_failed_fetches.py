@@ -1,0 +1,191 @@
+"""One failed fetch does not end a worker, and one that keeps failing is not silent."""
+
+import time
+from contextlib import closing, contextmanager
+from types import SimpleNamespace
+
+import pytest
+from confluent_kafka import KafkaError
+
+from saferetry._consumer.polling.failed_fetches import FailedFetches
+from saferetry.errors import SafeRetryError
+from tests.consumer.kafka_proxy import KafkaProxy
+from tests.support import eventually
+from tests.support.group import numbers
+
+MODULE = "saferetry._consumer.polling.failed_fetches"
+UNLISTED, LISTED = KafkaError.UNKNOWN, KafkaError.REQUEST_TIMED_OUT
+QUICK_FETCHES = {"fetch.wait.max.ms": 10, "fetch.error.backoff.ms": 10}
+
+
+class Worker:
+    """An app that consumes two partitions through a proxy.
+
+    Attributes:
+        skipped: The seconds by which the clock of its failed fetches is ahead.
+    """
+
+    def __init__(self, shop, proxy, caplog):
+        self.shop = shop
+        self.proxy = proxy
+        self.app = shop.app()
+        self.skipped = 0.0
+        self._caplog = caplog
+        shop.add_insert_handler(self.app)
+
+    @contextmanager
+    def running(self):
+        settings = {"bootstrap.servers": self.proxy.address, **QUICK_FETCHES}
+        with self.shop.running(self.app, **settings) as self._run:
+            yield
+
+    def wait_until(self, predicate):
+        """Wait for a condition, but raise the worker's error if it ends first."""
+        eventually(lambda: predicate() or (self._run.done() and self._run.result()))
+
+    def process(self, values, partition=0):
+        self.shop.produce(values, partition)
+        end = self.shop.produced[partition]
+        self.wait_until(lambda: self.shop.stored_offsets.get(partition) == end)
+
+    def fail_fetches(self, code, *, seconds=0):
+        """Fail the first partition's fetches, and return once that has lasted this long."""
+        self.proxy.fetch_errors[0] = code
+        self._await_failure()
+        for _ in range(0, seconds, 8):
+            self.skipped += 8
+            self._await_failure()
+
+    def answer_fetches(self):
+        """End the faults, and wait until the worker has got an answer."""
+        self.proxy.fetch_errors.clear()
+        answered = self.proxy.answered_fetches[0]
+        self.wait_until(lambda: self.proxy.answered_fetches[0] > answered + 5)  # a seek voids some
+
+    def _await_failure(self):
+        warning = f"{self.shop.name}/0 will be fetched again"
+        before = self._caplog.text.count(warning)
+        self.wait_until(lambda: self._caplog.text.count(warning) > before)
+
+
+@pytest.fixture
+def worker(open_shop, monkeypatch, caplog):
+    shop = open_shop(partitions=2)
+    with closing(KafkaProxy(shop.kafka.address)) as proxy:
+        worker = Worker(shop, proxy, caplog)
+        clock = SimpleNamespace(monotonic=lambda: time.monotonic() + worker.skipped)
+        monkeypatch.setattr(f"{MODULE}.clock", clock)
+        monkeypatch.setattr(f"{MODULE}._PAUSE", 0.02)
+        monkeypatch.setattr("saferetry._consumer.polling.consumer._FETCH_WARNING_INTERVAL", 0)
+        yield worker
+
+
+@pytest.mark.parametrize("name", ["UNKNOWN", "INCONSISTENT_TOPIC_ID"])
+def test_a_failed_fetch_neither_loses_nor_repeats_a_message(worker, caplog, name):
+    worker.shop.produce(range(10))
+    with worker.running():
+        worker.process(range(10, 15))
+        worker.fail_fetches(getattr(KafkaError, name))
+        worker.shop.produce(range(15, 25))
+        worker.answer_fetches()
+        worker.process(range(25, 30))
+    assert worker.shop.effects == numbers(30)
+    assert f"will be fetched again after {name} (Fetch from broker" in caplog.text
+
+
+def test_a_listed_error_that_lasts_makes_the_worker_unready_until_it_passes(worker):
+    problem = f"{worker.shop.name}/0 cannot be fetched: REQUEST_TIMED_OUT"
+    with worker.running():
+        worker.process(["before"])
+        worker.fail_fetches(LISTED, seconds=80)
+        worker.wait_until(lambda: worker.app.status().problems == (problem,))
+        assert worker.app.status().live
+        worker.answer_fetches()  # they bring no message
+        worker.wait_until(worker.app.status)
+        worker.process(["after"])
+    assert worker.shop.effects == ["before", "after"]
+
+
+def test_an_unlisted_error_that_lasts_ends_the_worker_while_other_partitions_move(worker, caplog):
+    error = rf"failed every fetch of {worker.shop.name}/0 for \d+ s: UNKNOWN \(Fetch from broker"
+    with pytest.raises(SafeRetryError, match=error), worker.running():
+        worker.process(["before"])
+        for number in range(5):
+            worker.fail_fetches(UNLISTED, seconds=16)
+            worker.process([number], partition=1)
+    assert "cannot be fetched: UNKNOWN" in caplog.text
+    assert worker.shop.effects[:2] == ["before", "0"]
+
+
+@pytest.mark.parametrize("is_idle", [False, True], ids=["working", "idle"])
+def test_errors_between_answered_fetches_do_not_add_up(worker, caplog, is_idle):
+    with worker.running():
+        worker.process(["first"])
+        for number in range(9):
+            worker.fail_fetches(UNLISTED)
+            worker.answer_fetches()
+            if not is_idle:
+                worker.process([number])
+            worker.skipped += 8
+        worker.process(["last"])
+    assert "cannot be fetched" not in caplog.text
+
+
+def test_a_missing_permission_ends_the_worker_at_once(worker):
+    worker.proxy.fetch_errors[0] = KafkaError.TOPIC_AUTHORIZATION_FAILED
+    error = "permanent error .* TOPIC_AUTHORIZATION_FAILED"
+    with pytest.raises(SafeRetryError, match=error), worker.running():
+        worker.process(["never"])
+
+
+def test_a_refused_join_is_not_taken_for_a_failed_fetch(worker):
+    worker.proxy.join_error = KafkaError.GROUP_AUTHORIZATION_FAILED
+    error = "permanent error .* GROUP_AUTHORIZATION_FAILED"
+    with pytest.raises(SafeRetryError, match=error), worker.running():
+        worker.process(["never"])
+
+
+def test_a_message_that_librdkafka_would_skip_ends_the_worker(worker):
+    worker.proxy.garbles_records = True
+    with pytest.raises(SafeRetryError, match="permanent error .*MagicByte"), worker.running():
+        worker.process(["garbled"])
+    assert not worker.shop.stored_offsets
+
+
+def fail_for(seconds, code, failures, clock):
+    for _ in range(seconds):
+        clock.advance(1)
+        failures.add(KafkaError(code))
+
+
+def test_the_limits_are_15_and_60_seconds(driven_clock):
+    failures = FailedFetches()
+    states = []
+    for seconds in (14, 3, 42, 3):
+        fail_for(seconds, UNLISTED, failures, driven_clock)
+        states.append((failures.is_lasting, failures.is_hopeless))
+    assert states == [(False, False), (True, False), (True, False), (True, True)]
+
+
+def test_one_unlisted_error_after_many_listed_ones_ends_nothing(driven_clock):
+    failures = FailedFetches()
+    fail_for(100, LISTED, failures, driven_clock)
+    fail_for(1, UNLISTED, failures, driven_clock)
+    assert (failures.is_lasting, failures.is_hopeless) == (True, False)
+
+
+def test_the_time_in_which_a_partition_does_not_fetch_is_no_failure(driven_clock):
+    failures = FailedFetches()
+    fail_for(20, UNLISTED, failures, driven_clock)
+    driven_clock.advance(100)
+    assert not failures.is_lasting
+    fail_for(1, UNLISTED, failures, driven_clock)
+    assert (failures.is_lasting, failures.is_hopeless) == (False, False)
+
+
+def test_a_failed_fetch_is_repeated_only_after_a_pause(driven_clock):
+    failures = FailedFetches()
+    fail_for(1, UNLISTED, failures, driven_clock)
+    assert failures.is_pausing
+    driven_clock.advance(2)
+    assert not failures.is_pausing

@@ -1,0 +1,279 @@
+"""Only a wait for MongoDB that will time out is excused from `max.poll.interval.ms`."""
+
+import asyncio
+import logging
+import threading
+from contextlib import ExitStack
+
+import pymongo
+import pytest
+from bson.codec_options import CodecOptions, TypeRegistry
+from pymongo.monitoring import CommandListener
+
+import saferetry
+from saferetry import events
+from saferetry.errors import SafeRetryError
+from tests.consumer.waiting import both_apis
+from tests.support import PATIENCE, eventually, fail_command, hold_inserts
+from tests.support.driving import Api, done
+
+pytestmark = pytest.mark.real_time
+
+SETTINGS = {"max.poll.interval.ms": 2_000, "shutdown_timeout": 0.1}
+TEN_MINUTES = 600_000  # milliseconds
+HELD_UP = "A MongoDB operation is held up in this process"
+WRITE_CONFLICT = 112
+EXCEEDED_TIME_LIMIT = 262
+CHECK_FIRST = "Check MongoDB first.*saferetry skip"
+
+
+class Worker:
+    """An app with one message, whose handler and surroundings a test makes hang."""
+
+    def __init__(self, shop, uri):
+        self.shop = shop
+        self.release = threading.Event()
+        self._uri = uri
+
+    def connect(self, api_name="sync", **options):
+        """Create the app, and return its collection `effects`."""
+        self._api = Api(api_name)
+        client = saferetry.AsyncMongoClient if self._api.is_async else saferetry.MongoClient
+        options = {"appName": self.shop.name, "socketTimeoutMS": TEN_MINUTES, **options}
+        self.app = self.shop.app(self._uri, client=lambda uri, **_: client(uri, **options))
+        return self.app.client[self.shop.db.name].effects
+
+    def handle_with(self, work, **options):
+        async def handle(message):
+            await done(work())
+
+        self.app.topic(self.shop.name, **options)(self._api.function(handle))
+        self.shop.produce(["order"])
+
+    def hang(self, *_):
+        self.release.wait()
+
+    def hold_inserts(self):
+        return hold_inserts(self.shop.db.client, f"{self.shop.db.name}.effects")
+
+    def assert_stops(self, remedy):
+        """Run the app until it reports a hang, and return its error's text."""
+        error = f"offset 0 for longer than max.poll.interval.ms.*{remedy}"
+        with pytest.raises(SafeRetryError, match=error) as stop, self.running() as run:
+            eventually(run.done)
+        return str(stop.value)
+
+    def running(self):
+        return self.shop.running(self.app, **SETTINGS)
+
+
+class OnCommand(CommandListener):
+    """Calls a function before each command of one name."""
+
+    def __init__(self, name, function):
+        self._name = name
+        self._function = function
+
+    def started(self, event):
+        if event.command_name == self._name:
+            self._function()
+
+    def succeeded(self, event):
+        pass
+
+    def failed(self, event):
+        pass
+
+
+@pytest.fixture
+def worker(shop, mongod, admin):
+    worker = Worker(shop, mongod.uri)
+    yield worker
+    worker.release.set()
+    for thread in threading.enumerate():
+        if thread.name.startswith(shop.name):
+            thread.join(PATIENCE)
+    # A transaction that was cut short before its first command would hold up the database's drop.
+    left_open = {"appName": shop.name, "transaction": {"$exists": True}}
+    for each in admin.admin.aggregate([{"$currentOp": {}}, {"$match": left_open}]):
+        admin.admin.command("killSessions", [{"id": each["lsid"]["id"]}])
+
+
+@both_apis
+def test_a_stalled_statement_makes_the_worker_unready_until_it_ends(worker, shop, api_name):
+    effects = worker.connect(api_name)
+    worker.handle_with(lambda: effects.insert_one({"value": "order"}))
+    problem = f"{shop.name}/0 is waiting for MongoDB at offset 0"
+    with worker.hold_inserts() as resume, worker.running() as run:
+        eventually(lambda: run.done() or problem in worker.app.status().problems)
+        assert worker.app.status().live
+        resume()
+        eventually(lambda: run.done() or (shop.stored_offsets and worker.app.status()))
+    assert shop.effects == ["order"]
+
+
+def test_a_stalled_lookup_between_two_statements_is_excused(worker, shop, admin, monkeypatch):
+    """After a conflict, the transaction checks whether another worker has done its work."""
+    monkeypatch.setattr("saferetry._transaction.transaction._SLOW_STATEMENT", 0)
+    faults = ExitStack()
+    steps = []
+
+    def fail(command, code, **options):
+        steps.append(command)
+        options |= {"app_name": shop.name, "commands": [command], "errorCode": code}
+        faults.enter_context(fail_command(admin, **options))
+
+    def before_insert():
+        if steps == ["handler"]:
+            fail("insert", WRITE_CONFLICT, errorLabels=["TransientTransactionError"])
+        elif steps[-1:] == ["insert"]:
+            fail("find", EXCEEDED_TIME_LIMIT, namespace=f"{shop.db.name}.saferetry_progress")
+
+    def insert():
+        steps.append("handler")
+        effects.insert_one({"value": "order"})
+        steps.append("inserted")
+
+    effects = worker.connect(event_listeners=[OnCommand("insert", before_insert)])
+    worker.handle_with(insert)
+    with worker.running() as run, faults:
+        eventually(lambda: run.done() or "waiting for MongoDB" in str(worker.app.status()))
+        assert steps == ["handler", "insert", "find"]
+        faults.close()
+        eventually(lambda: run.done() or shop.stored_offsets)
+    assert shop.effects == ["order"]
+
+
+def test_a_handler_that_hangs_after_an_excused_wait_stops_the_worker(worker):
+    effects = worker.connect()
+    worker.handle_with(lambda: worker.hang(effects.insert_one({})))
+    with (
+        worker.hold_inserts() as resume,
+        pytest.raises(SafeRetryError, match=CHECK_FIRST),
+        worker.running() as run,
+    ):
+        eventually(lambda: run.done() or "waiting for MongoDB" in str(worker.app.status()))
+        resume()
+        eventually(run.done)
+
+
+def test_an_endless_loop_of_slow_statements_stops_the_worker(worker, shop, admin):
+    effects = worker.connect()
+
+    def poll():
+        while not worker.release.is_set():
+            effects.distinct("value")
+
+    worker.handle_with(poll)
+    slowly = {"blockConnection": True, "blockTimeMS": 300}
+    with fail_command(admin, app_name=shop.name, commands=["distinct"], **slowly):
+        worker.assert_stops(CHECK_FIRST)
+
+
+# The waits for MongoDB that still count
+
+
+@both_apis
+def test_a_wait_without_a_timeout_stops_the_worker_and_no_skip_is_advised(worker, api_name):
+    effects = worker.connect(api_name, socketTimeoutMS=None)
+    worker.handle_with(lambda: effects.insert_one({}))
+    with worker.hold_inserts():
+        error = worker.assert_stops("MongoDB does not answer.*socketTimeoutMS")
+    assert "skip" not in error
+
+
+@pytest.mark.parametrize("transaction", [False, True], ids=["no_transaction", "outside"])
+def test_a_wait_outside_a_transaction_stops_the_worker(worker, transaction):
+    effects = worker.connect()
+
+    def insert():
+        with saferetry.outside_transaction():
+            effects.insert_one({})
+
+    worker.handle_with(insert, transaction=transaction)
+    with worker.hold_inserts():
+        worker.assert_stops(CHECK_FIRST)
+
+
+# What hangs outside the handler
+
+
+@pytest.mark.parametrize("timeout", [TEN_MINUTES, None])
+def test_a_task_that_blocks_the_event_loop_stops_the_worker(worker, timeout):
+    effects = worker.connect("async", socketTimeoutMS=timeout)
+
+    async def insert():
+        await effects.insert_one({})
+        asyncio.get_running_loop().call_soon(worker.hang)
+
+    worker.handle_with(insert)
+    worker.assert_stops(HELD_UP)
+
+
+def test_an_async_decoder_that_hangs_stops_the_worker(worker):
+    worker.connect("async")
+
+    async def decode(payload):
+        await asyncio.to_thread(worker.hang)
+
+    worker.handle_with(lambda: None, value=decode)
+    worker.assert_stops(CHECK_FIRST)
+
+
+@both_apis
+@pytest.mark.parametrize("command", ["insert", "commitTransaction"])
+def test_a_command_listener_that_hangs_stops_the_worker(worker, api_name, command):
+    has_begun = threading.Event()  # the worker's start has such commands too
+    listener = OnCommand(command, lambda: has_begun.is_set() and worker.hang())
+    effects = worker.connect(api_name, event_listeners=[listener])
+    worker.handle_with(lambda: has_begun.set() or effects.insert_one({}))
+    assert "skip" not in worker.assert_stops(HELD_UP)
+
+
+def test_a_codec_that_hangs_stops_the_worker(worker):
+    options = CodecOptions(type_registry=TypeRegistry(fallback_encoder=worker.hang))
+    effects = worker.connect().with_options(options)
+    worker.handle_with(lambda: effects.insert_one({"value": object()}))
+    worker.assert_stops("")
+
+
+def test_a_listener_that_waits_for_its_own_client_stops_the_worker(worker, shop, mongod):
+    with pymongo.MongoClient(mongod.uri) as audit, worker.hold_inserts():
+        listener = OnCommand("distinct", lambda: audit[shop.db.name].effects.insert_one({}))
+        effects = worker.connect(event_listeners=[listener])
+        worker.handle_with(lambda: effects.distinct("value"))
+        worker.assert_stops(HELD_UP)
+
+
+def test_an_event_listener_that_hangs_stops_the_worker(worker):
+    effects = worker.connect()
+    worker.handle_with(lambda: effects.insert_one({}))
+    stop_listening = events.listen(lambda event: event.kind == "done" and worker.hang())
+    try:
+        with pytest.raises(SafeRetryError, match="for longer than"), worker.running() as run:
+            eventually(run.done)
+    finally:
+        stop_listening()
+
+
+def test_a_log_handler_that_hangs_in_a_lookup_stops_the_worker(worker, caplog):
+    """The handler has failed, and the driver logs the lookup of the offset that follows."""
+    worker.connect()
+    failed_in = []
+
+    def fail():
+        failed_in.append(threading.get_ident())
+        raise ValueError
+
+    class Hanging(logging.Handler):
+        def handle(self, record):
+            if record.thread in failed_in:
+                worker.hang()
+
+    worker.handle_with(fail)
+    caplog.set_level(logging.DEBUG, "pymongo.command")
+    logging.getLogger("pymongo.command").addHandler(handler := Hanging())
+    try:
+        worker.assert_stops(HELD_UP)
+    finally:
+        logging.getLogger("pymongo.command").removeHandler(handler)
