@@ -3,6 +3,7 @@
 import datetime as dt
 import json
 import signal
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from threading import Event
@@ -186,7 +187,21 @@ def test_the_remedies_for_an_overdue_call_lead_to_the_repeated_ones(healthy, out
     assert healthy["id"] in calls("list").stdout
 
 
-def test_the_list_does_not_read_the_backlog_behind_a_repeated_call(mongod, outbox, expose):
+def test_a_repeated_call_of_another_process_still_needs_unknown(healthy, outbox):
+    outbox.update_one({}, {"$set": {"call": "of_another_release"}})
+    assert calls("list").stdout == "Parked calls: 0.\n"
+    assert "no parked call" in calls("discard", healthy["id"], "--yes").stdout
+    assert outbox.find_one() is not None
+
+
+def test_an_outage_that_repeats_every_call_does_not_flood_the_list(app, outbox):
+    commit(app, app.after_commit(name="mail")(lambda _order: None), *range(50))
+    outbox.update_many({}, {"$set": {"attempts": 2, "ts": Timestamp(PAST, 1)}})
+    assert "Repeated calls: 20." in calls("list").stdout
+    assert "Repeated calls: 50." in calls("list", *outbox.distinct("id")).stdout
+
+
+def test_the_commands_do_not_read_the_backlog_behind_a_repeated_call(mongod, outbox, expose):
     database = outbox.database
     with MongoClient(mongod.uri, appName="shop") as client:
         shop = expose(App("shop", client, database=database.name))
@@ -194,5 +209,6 @@ def test_the_list_does_not_read_the_backlog_behind_a_repeated_call(mongod, outbo
         outbox.update_one({"args": 0}, {"$set": {"attempts": 2, "ts": Timestamp(PAST, 1)}})
         with profiled(database) as operations:
             assert "Repeated calls: 1." in calls("list").stdout
+            assert "no parked call" in calls("discard", str(uuid.uuid4()), "--yes").stdout
     assert operations
     assert excess(operations, "docsExamined") == []

@@ -28,7 +28,8 @@ _NO_ERROR = "no attempt has ended: it killed its process, or outlived its lease"
 _ABOUT_REPEATED = (
     "These are not parked, and may be running. A call is repeated after an error, or after its "
     "worker has ended for any reason. If one keeps killing the worker, pass its ID to "
-    "`saferetry calls discard`."
+    f"`saferetry calls discard`. Unless you give IDs, at most {parked.MAX_REPEATED} are shown for "
+    "each function."
 )
 
 Ids = Annotated[
@@ -50,7 +51,9 @@ Owner = Annotated[
     typer.Option("--app", metavar="NAME", help="The calls of this app, such as a former name."),
 ]
 
-app = typer.Typer(no_args_is_help=True, help="List, retry or discard parked after-commit calls.")
+app = typer.Typer(
+    no_args_is_help=True, help="List, retry or discard after-commit calls that keep failing."
+)
 
 
 @app.command("list")
@@ -219,8 +222,10 @@ class _Selection:
         ids = [each for each in self._ids if each not in found_ids]
         if self._ids and not ids:
             return []
+        # Another process's calls need `unknown`, even if they are being repeated.
+        functions = self.functions if self._function is None else self.functions & {self._function}
         return self.run_steps(
-            parked.find_repeated(self.store, ids, self._function, with_arguments=with_arguments)
+            parked.find_repeated(self.store, functions, ids, with_arguments=with_arguments)
         )
 
 

@@ -21,6 +21,8 @@ from saferetry._base.steps import Steps
 from saferetry._driver.types import Document
 from saferetry._outbox.store import IS_CALL, IS_PARKED, IS_WAITING_CALL, OutboxStore
 
+MAX_REPEATED = 20
+
 _FIELDS = ("id", "call", "ts", "parked", "due", "attempts", "error", "reason")
 _RELEASE = {
     "$currentDate": {"due": True},
@@ -98,30 +100,34 @@ def find_unknown(
 
 def find_repeated(
     store: OutboxStore,
+    functions: Collection[str],
     ids: Collection[str] = (),
-    function: str | None = None,
     *,
     with_arguments: bool = False,
 ) -> Steps[list[ParkedCall]]:
-    """Like `find_parked`, for the calls that are not parked and have begun a second attempt."""
-    scopes = [IS_CALL] if ids else (yield from _attempted_ranges(store, function))
+    """Return these functions' calls that are not parked and have begun a second attempt.
+
+    Without `ids`, it returns at most `MAX_REPEATED` for each function, since an outage repeats all.
+    """
+    limit = len(ids) or MAX_REPEATED
     calls: list[ParkedCall] = []
-    for scope in scopes:
+    for scope in (yield from _attempted_ranges(store, functions)):
         condition = {**scope, **_IS_REPEATED}
-        calls += yield from _find(store, condition, ids, function, with_arguments=with_arguments)
+        calls += yield from _find(
+            store, condition, ids, None, with_arguments=with_arguments, limit=limit
+        )
     calls.sort(key=lambda call: call.recorded)
     return [replace(call, is_repeated=True) for call in calls]
 
 
-def _attempted_ranges(store: OutboxStore, function: str | None) -> Steps[list[Document]]:
+def _attempted_ranges(store: OutboxStore, functions: Collection[str]) -> Steps[list[Document]]:
     """Return for each function a filter that leaves out the backlog behind its attempted calls.
 
     The index lacks `attempts`, so a search by that field alone would read every waiting call.
     """
-    of_function = IS_CALL if function is None else {"call": function}
     newest = {"$max": {"$cond": [_WAS_RESCHEDULED, "$ts", None]}}
     pipeline: list[Document] = [
-        {"$match": {"app": store.app, **of_function, **IS_WAITING_CALL}},
+        {"$match": {"app": store.app, "call": {"$in": list(functions)}, **IS_WAITING_CALL}},
         {"$group": {"_id": "$call", "newest": newest}},
     ]
     cursor = yield from store.read_calls(partial(store.collection.aggregate, pipeline))
@@ -139,6 +145,7 @@ def _find(
     function: str | None,
     *,
     with_arguments: bool,
+    limit: int = 0,
 ) -> Steps[list[ParkedCall]]:
     query = {"app": store.app, **condition}
     if ids:
@@ -146,7 +153,7 @@ def _find(
     if function is not None:
         query["call"] = function
     arguments = ("args", "kwargs") if with_arguments else ()
-    find = partial(store.collection.find, query, [*_FIELDS, *arguments])
+    find = partial(store.collection.find, query, [*_FIELDS, *arguments], limit=limit)
     documents = yield from store.read_calls(lambda **options: find(**options).to_list())
     return [
         ParkedCall(
