@@ -197,7 +197,11 @@ def test_a_repeated_call_of_another_process_still_needs_unknown(healthy, outbox)
 def test_an_outage_that_repeats_every_call_does_not_flood_the_list(app, outbox):
     commit(app, app.after_commit(name="mail")(lambda _order: None), *range(50))
     outbox.update_many({}, {"$set": {"attempts": 2, "ts": Timestamp(PAST, 1)}})
-    assert "Repeated calls: 20." in calls("list").stdout
+    lease_end = dt.datetime.now(dt.UTC) + dt.timedelta(minutes=1)
+    killer = outbox.find_one_and_update({"args": 25}, {"$set": {"due": lease_end}})
+    listing = text_of(calls("list"))
+    assert "Repeated calls: 20. There may be more" in listing
+    assert killer["id"] in listing
     assert "Repeated calls: 50." in calls("list", *outbox.distinct("id")).stdout
 
 

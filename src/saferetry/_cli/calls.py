@@ -28,8 +28,11 @@ _NO_ERROR = "no attempt has ended: it killed its process, or outlived its lease"
 _ABOUT_REPEATED = (
     "These are not parked, and may be running. A call is repeated after an error, or after its "
     "worker has ended for any reason. If one keeps killing the worker, pass its ID to "
-    f"`saferetry calls discard`. Unless you give IDs, at most {parked.MAX_REPEATED} are shown for "
-    "each function."
+    "`saferetry calls discard`."
+)
+_ABOUT_LIMIT = (
+    f"There may be more, because only {parked.MAX_REPEATED} are shown for each function. To see "
+    'another, give its ID, which the worker logs with "begins attempt".'
 )
 
 Ids = Annotated[
@@ -81,6 +84,8 @@ def list_calls(
         return
     if repeated := [call for call in calls if call.is_repeated]:
         _print_calls(repeated, "repeated")
+        if not ids and parked.MAX_REPEATED in Counter(call.function for call in repeated).values():
+            output.say(_ABOUT_LIMIT)
         output.say(_ABOUT_REPEATED)
         output.say()
     _print_calls([call for call in calls if not call.is_repeated], selection.adjective)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from bson import ObjectId
-from pymongo import DeleteOne, UpdateOne
+from pymongo import DESCENDING, DeleteOne, UpdateOne
 
 from saferetry._base.steps import Steps
 from saferetry._driver.types import Document
@@ -108,6 +108,7 @@ def find_repeated(
     """Return these functions' calls that are not parked and have begun a second attempt.
 
     Without `ids`, it returns at most `MAX_REPEATED` for each function, since an outage repeats all.
+    Those are the last to be due, as a call is that holds a lease.
     """
     limit = len(ids) or MAX_REPEATED
     calls: list[ParkedCall] = []
@@ -153,7 +154,8 @@ def _find(
     if function is not None:
         query["call"] = function
     arguments = ("args", "kwargs") if with_arguments else ()
-    find = partial(store.collection.find, query, [*_FIELDS, *arguments], limit=limit)
+    sort = [("due", DESCENDING)] if limit else None
+    find = partial(store.collection.find, query, [*_FIELDS, *arguments], sort=sort, limit=limit)
     documents = yield from store.read_calls(lambda **options: find(**options).to_list())
     return [
         ParkedCall(
