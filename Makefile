@@ -49,6 +49,7 @@
 #                        only the rules in the files that have changed: SINCE=a-commit
 #     make coverage      the lines and branches that the tests miss, also in .out/coverage/html: PYTEST_ARGS=tests/retry
 #     make driver-suite  the driver's own tests with our clients, half an hour: FILES="test/test_bulk.py"
+#     make test-frameworks the recipes for Quix Streams, Faust, Airflow and RabbitMQ under faults; needs Java 17, Maven and the git history
 #     make suites        the ODMs' own tests with our patches; git downloads them, or set BEANIE, MONGOENGINE and ODMANTIC to checkouts
 #
 #   Packaging and examples:
@@ -113,7 +114,7 @@ export LAB_MONGODB_SERIES := $(MONGODB)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help help-all mongod kafka agents demo check check-tests collect preflight test test-static test-main test-slow test-slow-list test-real-time test-client test-rolling release-check long-suites test-fast test-python test-slices test-kafka test-upgrade compare restarts chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak soak-client soak-worker driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
+.PHONY: help help-all mongod kafka agents demo check check-tests collect preflight test test-static test-main test-slow test-slow-list test-real-time test-client test-rolling release-check long-suites test-fast test-python test-slices test-kafka test-frameworks test-upgrade compare restarts chaos chaos-outbox chaos-leaderless chaos-lag pytest matrix lint format packages example installers compose alerts campaign campaign-long rollbacks tables model mutants soak soak-client soak-worker driver-suite suites bench bench-peers bench-chart docs coverage constraints clean
 .DELETE_ON_ERROR:
 
 help:
@@ -245,6 +246,23 @@ test-kafka: kafka mongod agents
 test-slices: WORKERS := $(FEW_WORKERS)
 test-slices: kafka mongod
 	KAFKA_SERVER=apache $(PYTEST) -m slice $(PYTEST_ARGS)
+
+FRAMEWORKS := $(basename $(notdir $(wildcard tests/suites/frameworks/requirements/*.txt)))
+
+test-frameworks: WORKERS := $(FEW_WORKERS)
+test-frameworks: kafka mongod $(FRAMEWORKS:%=.out/frameworks/%/.installed) .out/frameworks/rabbitmq-server/.downloaded
+	KAFKA_SERVER=apache $(PYTEST) -m framework -rfEP --show-capture=stdout tests/suites/frameworks $(PYTEST_ARGS)
+
+# Each framework has a venv of its own, because its dependencies contradict ours. Only PyMongo keeps our pin.
+.out/frameworks/%/.installed: tests/suites/frameworks/requirements/%.txt pyproject.toml constraints.txt $(VENV)/.pip
+	$(PYTHON) -m venv --clear --without-pip $(@D)
+	$(BIN)/python -m pip --python $(@D) install $(PIP_OPTIONS) --build-constraint constraints.txt --no-compile \
+		--editable . --requirement $< "$$(grep '^pymongo==' constraints.txt)"
+	touch $@
+
+.out/frameworks/rabbitmq-server/.downloaded: tests/suites/frameworks/rabbitmq.py | $(VENV)/.dev
+	$(BIN)/python -m tests.suites.frameworks.rabbitmq
+	touch $@
 
 test-upgrade: test-rolling compare
 

@@ -171,9 +171,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         unavailable.append("consumer_protocol")
     if sys.platform != "linux":
         unavailable.append("linux")
-    unavailable += [
-        mark for mark in ("history", "whole_table") if mark not in config.option.markexpr
-    ]
+    on_request = ("framework", "history", "whole_table")
+    unavailable += [mark for mark in on_request if mark not in config.option.markexpr]
     if unavailable:
         deselected = [item for item in items if any(map(item.get_closest_marker, unavailable))]
         config.hook.pytest_deselected(items=deselected)

@@ -17,7 +17,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
@@ -73,7 +73,7 @@ def _takes_effect(name: str, frame: bytes) -> bool:
 
 
 @dataclass
-class _Trap:
+class Trap:
     """Holds the first command that matches, or else its reply, until `released` is set."""
 
     matches: Callable[[str, bytes], bool]
@@ -93,6 +93,43 @@ class _Trap:
                 return
             self.victim = member
         self.released.wait()
+
+
+class GroupObserver:
+    """Looks at the consumer group that has the name of its topic."""
+
+    def __init__(self, kafka: Broker, name: str, partitions: int) -> None:
+        self._kafka = kafka
+        self._name = name
+        self._partitions = partitions
+        # It never subscribes, and so is no member of the group.
+        self._consumer = Consumer({"bootstrap.servers": kafka.address, "group.id": name})
+
+    def close(self) -> None:
+        self._consumer.close()
+
+    def describe(self) -> tuple[ConsumerGroupState, list[MemberDescription]]:
+        group = self._kafka.admin.describe_consumer_groups([self._name])[self._name].result()
+        return group.state, group.members
+
+    def has_coordinator(self) -> bool:
+        """A new broker names the group's coordinator before that is ready to answer."""
+        try:
+            self.committed()
+        except KafkaException as error:
+            if error.args[0].code() not in _COORDINATOR_IS_STARTING:
+                raise
+            return False
+        return True
+
+    def committed(self) -> int:
+        """Return the sum of the group's offsets.
+
+        The admin client's `list_consumer_group_offsets` would crash the process if the broker has
+        no group coordinator yet.
+        """
+        partitions = [TopicPartition(self._name, each) for each in range(self._partitions)]
+        return sum(max(0, each.offset) for each in self._consumer.committed(partitions, _TIMEOUT))
 
 
 @dataclass
@@ -137,9 +174,8 @@ class RecipeRun:
         self._folder = folder
         self._fleet = Fleet(folder, self._command)
         self._proxies = ExitStack()
-        # It never subscribes, and so is no member of the group.
-        self._observer = Consumer({"bootstrap.servers": kafka.address, "group.id": self._name})
-        self._trap: _Trap | None = None
+        self._group = GroupObserver(kafka, self._name, _PARTITIONS)
+        self._trap: Trap | None = None
         self._produced = 0
         self._invalid = 0
         self._replies_to_lose = 2  # of each command, because PyMongo's own retry hides one loss
@@ -159,8 +195,8 @@ class RecipeRun:
             "join": self._join,
             "expulsion": self._expel,
         }
-        with self._observer, self._proxies, self._fleet.running(1):
-            self._wait_for("the group's coordinator", self._has_coordinator)
+        with closing(self._group), self._proxies, self._fleet.running(1):
+            self._wait_for("the group's coordinator", self._group.has_coordinator)
             for name, inject in faults.items():
                 inject()
                 self._wait_until_committed()
@@ -176,8 +212,8 @@ class RecipeRun:
         self._kafka.produce_many(self._name, invalid, partition=0)
         self._invalid = len(invalid)
         self._replies_to_lose = 0
-        with self._observer, self._proxies, self._fleet.running(1):
-            self._wait_for("the group's coordinator", self._has_coordinator)
+        with closing(self._group), self._proxies, self._fleet.running(1):
+            self._wait_for("the group's coordinator", self._group.has_coordinator)
             self._fail_a_batch()
             self._wait_until_committed()
         self._outcome.damage = self._measure_damage()
@@ -218,7 +254,7 @@ class RecipeRun:
         """Start a rebalance between a batch's commit in MongoDB and its commit in Kafka."""
         with self._holding(_takes_effect, holds_reply=True, messages=600):
             self._fleet.start()
-            self._wait_for("a second member", lambda: len(self._describe_group()[1]) == 2)
+            self._wait_for("a second member", lambda: len(self._group.describe()[1]) == 2)
         self._wait_until_shared_by(2)
 
     def _expel(self) -> None:
@@ -238,7 +274,7 @@ class RecipeRun:
         self, matches: Callable[[str, bytes], bool], *, holds_reply: bool, messages: int
     ) -> Iterator[str]:
         """Produce messages, and yield the consumer whose command or reply is being held."""
-        trap = self._trap = _Trap(matches, holds_reply)
+        trap = self._trap = Trap(matches, holds_reply)
         try:
             self._produce(messages)
             yield self._wait_for("a command to hold", lambda: trap.victim)
@@ -311,35 +347,15 @@ class RecipeRun:
 
     def _wait_until_shared_by(self, size: int) -> None:
         def is_shared() -> bool:
-            state, members = self._describe_group()
+            state, members = self._group.describe()
             shares = [len(member.assignment.topic_partitions) for member in members]
             return state is ConsumerGroupState.STABLE and shares == [_PARTITIONS // size] * size
 
         self._wait_for(f"a stable group of {size}", is_shared)
 
-    def _describe_group(self) -> tuple[ConsumerGroupState, list[MemberDescription]]:
-        group = self._kafka.admin.describe_consumer_groups([self._name])[self._name].result()
-        return group.state, group.members
-
-    def _has_coordinator(self) -> bool:
-        """A new broker names the group's coordinator before that is ready to answer."""
-        try:
-            self._committed()
-        except KafkaException as error:
-            if error.args[0].code() not in _COORDINATOR_IS_STARTING:
-                raise
-            return False
-        return True
-
     def _committed(self) -> int:
-        """Return the sum of the group's offsets, less the invalid messages.
-
-        The admin client's `list_consumer_group_offsets` would crash the process if the broker has
-        no group coordinator yet.
-        """
-        partitions = [TopicPartition(self._name, each) for each in range(_PARTITIONS)]
-        committed = self._observer.committed(partitions, _TIMEOUT)
-        return sum(max(0, each.offset) for each in committed) - self._invalid
+        """Return the sum of the group's offsets, less the invalid messages."""
+        return self._group.committed() - self._invalid
 
     def _measure_damage(self) -> Damage:
         found = Counter({each["_id"]: each["cents"] for each in self._database.accounts.find()})

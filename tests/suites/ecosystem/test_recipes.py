@@ -56,7 +56,7 @@ def recipes(shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
         source = text.replace(DOCUMENTED_URI, shop.uri)
         source = source.replace(DOCUMENTED_URI.partition("&")[0], uri_for_celery(shop))
         source = source.replace('App("shop"', f'App("{random_name("shop")}"')
-        assert "localhost" not in source
+        assert "localhost:27017" not in source
         (tmp_path / title).write_text(source)
     monkeypatch.syspath_prepend(tmp_path)
     shop.lose_replies()
@@ -471,22 +471,21 @@ async def test_motor_applies_each_write_once_and_is_refused_by_an_app(shop):
 
 def test_quix_streams_stores_each_row_of_an_expanded_message_once(shop, monkeypatch):
     # Quix Streams needs an older confluent-kafka than the other tests, so stand-ins replace it.
-    monkeypatch.setitem(sys.modules, "quixstreams.sinks", SimpleNamespace(BatchingSink=object))
-
-    class Batch(list):
-        topic, partition = "carts", 0
-
-    def expanded(*offsets):
-        return Batch(
-            SimpleNamespace(offset=offset, key=None, timestamp=1, value={"cart": offset, "n": n})
-            for offset in offsets
-            for n in (1, 2, 2)
-        )
-
+    # `make test-frameworks` runs the whole program on the real one.
+    monkeypatch.setitem(sys.modules, "quixstreams", SimpleNamespace(Application=None))
+    monkeypatch.setitem(sys.modules, "quixstreams.sinks", SimpleNamespace(BaseSink=object))
     recipe = importlib.import_module("quix_shop")
+
+    def write_expanded(*offsets):
+        sink = recipe.OrderSink()
+        for offset in offsets:
+            for n in (1, 2, 2):
+                sink.add({"cart": offset, "n": n}, None, 1, [], "carts", 0, offset)
+        sink.flush()
+
     with recipe.client:
-        recipe.OrderSink().write(expanded(0, 1))
-        recipe.OrderSink().write(expanded(0, 1, 2))  # after a restart
+        write_expanded(0, 1)
+        write_expanded(0, 1, 2)  # after a restart
 
     assert shop.orders("cart", "n") == [[cart, n] for cart in range(3) for n in (1, 2, 2)]
     assert shop.replies_were_lost()
