@@ -6,7 +6,7 @@ import threading
 from collections import Counter
 from contextlib import suppress
 
-_FETCH, _JOIN_GROUP = 1, 11
+_FETCH, _LIST_OFFSETS, _JOIN_GROUP = 1, 2, 11
 _FIRST_FETCH_WITH_TOPIC_IDS = 13
 _FIRST_FLEXIBLE_JOIN = 6
 _MAGIC_BYTE = 16  # its index in a batch of records
@@ -21,6 +21,7 @@ class KafkaProxy:
         join_error: The one with which a consumer's request to join its group is answered.
         garbles_records: Whether fetched records get a format that no client knows.
         answered_fetches: How many of each partition's fetches it has passed on unchanged.
+        offset_lookups: How many requests for a log's offsets it has passed on.
     """
 
     def __init__(self, broker):
@@ -33,6 +34,7 @@ class KafkaProxy:
         self.join_error = 0
         self.garbles_records = False
         self.answered_fetches = Counter()
+        self.offset_lookups = 0
         threading.Thread(target=self._accept, daemon=True).start()
 
     def close(self):
@@ -56,6 +58,7 @@ class KafkaProxy:
                 _send(client, self._rewrite(response, *struct.unpack_from(">hh", request)))
 
     def _rewrite(self, response, api, version):
+        self.offset_lookups += api == _LIST_OFFSETS
         if api == _FETCH:
             self._rewrite_fetch(response, version)
             return response

@@ -131,6 +131,18 @@ def test_errors_between_answered_fetches_do_not_add_up(worker, caplog, is_idle):
     assert "cannot be fetched" not in caplog.text
 
 
+def test_a_broker_that_fails_fetches_is_not_asked_for_the_lag_too(worker, monkeypatch):
+    monkeypatch.setattr("saferetry._consumer.polling.consumer._LAG_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._consumer.polling.consumer._COMMIT_INTERVAL", 0)
+    monkeypatch.setattr(f"{MODULE}._PAUSE", 0.3)
+    with worker.running():
+        worker.process(["before"])
+        worker.fail_fetches(LISTED)
+        lookups = worker.proxy.offset_lookups
+        worker.fail_fetches(LISTED, seconds=16)
+        assert worker.proxy.offset_lookups == lookups
+
+
 def test_a_missing_permission_ends_the_worker_at_once(worker):
     worker.proxy.fetch_errors[0] = KafkaError.TOPIC_AUTHORIZATION_FAILED
     error = "permanent error .* TOPIC_AUTHORIZATION_FAILED"

@@ -436,7 +436,8 @@ class GroupConsumer:
             _, end = self._consumer.get_watermark_offsets(topic_partition, cached=True)
             if end >= 0:
                 fetcher.partition.high_watermark = max(end, fetcher.partition.high_watermark or 0)
-            if not fetcher.is_fetching:
+            # A broker that fails fetches is likely to be slow, and the lookup blocks this thread.
+            if not (fetcher.is_fetching or fetcher.failures.is_current):
                 suspended.append(topic_partition)
         if suspended and clock.monotonic() > self._lag_due:
             with contextlib.suppress(KafkaException):

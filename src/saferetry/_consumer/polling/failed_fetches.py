@@ -30,6 +30,11 @@ class FailedFetches:
         self._latest = -math.inf
 
     @property
+    def is_current(self) -> bool:
+        """Whether a series has begun, and has not ended."""
+        return clock.monotonic() - self._latest <= _FORGET_AFTER
+
+    @property
     def is_pausing(self) -> bool:
         """Whether it is too early to fetch again."""
         return clock.monotonic() - self._latest < _PAUSE
@@ -37,7 +42,7 @@ class FailedFetches:
     @property
     def is_lasting(self) -> bool:
         """Whether the fetches have failed for longer than is routine."""
-        return self._is_current and self._latest - self._first >= _GRACE
+        return self.is_current and self._latest - self._first >= _GRACE
 
     @property
     def is_hopeless(self) -> bool:
@@ -49,14 +54,10 @@ class FailedFetches:
         """The time between the first failure and the latest."""
         return max(0.0, self._latest - self._first)
 
-    @property
-    def _is_current(self) -> bool:
-        return clock.monotonic() - self._latest <= _FORGET_AFTER
-
     def add(self, error: KafkaError) -> None:
         """Continue the series with a fetch that has just failed, or begin one."""
         now = clock.monotonic()
-        if not self._is_current:
+        if not self.is_current:
             self._first, self._first_unlisted = now, math.inf
         if is_transient_kafka_error(error):
             self._first_unlisted = math.inf
