@@ -112,22 +112,6 @@ def test_a_stalled_statement_makes_the_worker_unready_until_it_ends(worker, shop
     assert shop.effects == ["order"]
 
 
-def test_the_status_stops_blaming_mongodb_once_it_has_answered(worker, shop):
-    def work():
-        effects.insert_one({"value": "order"})
-        worker.hang()
-
-    effects = worker.connect()
-    worker.handle_with(work)
-    with worker.hold_inserts() as resume, worker.running() as run:
-        eventually(lambda: run.done() or "waiting for MongoDB" in str(worker.app.status().problems))
-        resume()
-        eventually(lambda: run.done() or worker.app.status())
-        worker.release.set()
-        eventually(lambda: run.done() or shop.stored_offsets)
-    assert shop.effects == ["order"]
-
-
 def test_a_stalled_lookup_between_two_statements_is_excused(worker, shop, admin, monkeypatch):
     """After a conflict, the transaction checks whether another worker has done its work."""
     monkeypatch.setattr("saferetry._transaction.transaction._SLOW_STATEMENT", 0)

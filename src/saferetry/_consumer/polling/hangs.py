@@ -106,7 +106,7 @@ class HangWatch:
         for partition, stopwatch in self._stopwatches.items():
             if stopwatch.counted > partition.time_limit:
                 raise self._hanging_error(partition)
-            if stopwatch.elapsed > partition.time_limit and partition.mongodb_wait is not None:
+            if stopwatch.elapsed > partition.time_limit:  # until its end, so as not to flap
                 overdue = partition
         if overdue is None:
             self._reporter.resolve("waiting")

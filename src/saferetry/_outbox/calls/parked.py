@@ -108,7 +108,7 @@ def find_repeated(
     """Return these functions' calls that are not parked and have begun a second attempt.
 
     Without `ids`, it returns at most `MAX_REPEATED` for each function, since an outage repeats all.
-    Those are the last to be due, as a call is that holds a lease.
+    Those are the last to be due, so that a call with a lease is not hidden by the overdue ones.
     """
     limit = len(ids) or MAX_REPEATED
     calls: list[ParkedCall] = []
