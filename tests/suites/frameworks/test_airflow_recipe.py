@@ -41,6 +41,16 @@ class AirflowRun(KafkaRun):
         }
         return edited(program, replacements) + SCHEDULE
 
+    def join_after_a_commit(self):
+        """Also remove the newcomer afterwards.
+
+        Each of its runs would start a rebalance, after which the other task reads its uncommitted
+        messages again. That task might then never find the topic idle, and so never commit.
+        """
+        super().join_after_a_commit()
+        *_, newcomer = self.fleet.members
+        self.kill(newcomer)
+
 
 def test_airflow_applies_each_message_once(site, kafka):
     with AirflowRun(PROGRAM, site, kafka) as run:
