@@ -20,6 +20,7 @@ from tests.support import eventually
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster
 from tests.support.sessions import abort_transactions
+from tests.support.manual import ROOT
 from tests.support.tutorial import BLOCK, PAGE
 
 TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?(?:\+00:00)?")
@@ -173,7 +174,8 @@ def test_the_tutorial_runs_as_shown(tmp_path, mongod, bank):
     assert sorted(entry["amount"] for entry in bank.ledger.find()) == [3, 20, 100, 1000]
 
 
-def test_only_the_steps_that_the_page_names_are_left_untested():
-    steps = re.findall(r"^## (\d+)\. (.*?)(?=^## )", PAGE, re.MULTILINE | re.DOTALL)
+def test_only_the_steps_that_the_contributors_page_names_are_left_untested():
+    steps = re.findall(r"^## (\d+)\. (.*?)(?=^## |\Z)", PAGE, re.MULTILINE | re.DOTALL)
     assert [number for number, text in steps if "```sh\n" in text] == ["1", "2", "10"]
-    assert "CI does not run step 1, or the `docker` commands of steps 2 and 10." in PAGE
+    page = (ROOT / "docs/contributing/how-it-is-tested.md").read_text(encoding="utf-8")
+    assert "the tutorial's step 1, or the `docker` commands of steps 2 and 10" in page

@@ -126,6 +126,18 @@ def test_the_recipe_completes_a_partial_insert(store, orders, insert_missing, ow
     assert sorted(store.values("sku")) == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.parametrize(("keeps_ids", "stored"), [(False, [0, 0, 1]), (True, [0, 1])])
+def test_a_batch_that_has_grown_is_stored_once_only_if_it_keeps_its_ids(
+    store, orders, insert_missing, keeps_ids, stored
+):
+    store.direct.delete_many({})
+    flushed = [{"sku": 0}]
+    with failing_try(store):
+        insert_missing(orders, flushed)
+    insert_missing(orders, [*(flushed if keeps_ids else [{"sku": 0}]), {"sku": 1}])
+    assert sorted(store.values("sku")) == stored
+
+
 def test_the_recipe_raises_if_another_index_rejects_a_document(store, orders, insert_missing):
     store.direct.create_index("sku", unique=True, sparse=True)
     with pytest.raises(BulkWriteError):
