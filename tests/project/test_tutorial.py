@@ -19,8 +19,8 @@ import pytest
 from tests.support import eventually
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster
-from tests.support.sessions import abort_transactions
 from tests.support.manual import ROOT
+from tests.support.sessions import abort_transactions
 from tests.support.tutorial import BLOCK, PAGE
 
 TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?(?:\+00:00)?")
