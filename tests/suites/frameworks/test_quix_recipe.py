@@ -150,7 +150,7 @@ def test_kill_after_group_by_has_sent_its_rows(program, damage, site, kafka):
 
 
 class AbandoningRun(QuixRun):
-    """It flushes only in a rebalance, for a fifth of the poll interval, and when it stops."""
+    """Its first consumer flushes only in a rebalance, for 6 seconds at most, and when it stops."""
 
     commit_interval = NEVER
     settings = SESSION | {"max.poll.interval.ms": 30_000}
@@ -160,7 +160,14 @@ class AbandoningRun(QuixRun):
         return super().adapt(edited(program, reporting), member)
 
     def wait_for_line(self, member, line, times=1):
-        self.wait_for(repr(line), lambda: self.log(member).count(line) >= times)
+        """Wait for a consumer to print a line, or to exit.
+
+        With "exactly-once", Quix has no time left to abort its transaction after it has abandoned
+        a flush. On a busy machine it then exits, and another consumer gets the messages.
+        """
+        self.wait_for(
+            repr(line), lambda: member in self.exits or self.log(member).count(line) >= times
+        )
 
 
 @pytest.mark.parametrize(
@@ -177,13 +184,15 @@ def test_rebalance_abandons_a_flush_that_outlasts_an_outage(program, damage, sit
         run.fleet.start()
         (first,) = run.fleet.members
         run.wait_for_line(first, "The sink has a row.", times=2 * ROUND)
+        run.commit_interval = QuixRun.commit_interval  # for the other consumers
         with run.outage():
             run.fleet.start()
             run.wait_for_line(first, "flush timed out")
             run.produce()
             # The first round is delivered again.
             run.wait_for_line(first, "The sink has a row.", times=3 * 2 * ROUND)
+            assert "flush timed out" in run.log(first)
             assert "The flush has ended." not in run.log(first)
         run.wait_for_line(first, "The flush has ended.")
-        assert run.fleet.stop(first) == 0
+        assert first in run.exits or run.fleet.stop(first) == 0
         assert run.finish() == damage
