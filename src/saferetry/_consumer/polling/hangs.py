@@ -8,7 +8,6 @@ A restart would not shorten that wait, and the message is not to blame for it.
 from __future__ import annotations
 
 import contextlib
-import sys
 import traceback
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -16,6 +15,7 @@ from dataclasses import dataclass
 from saferetry._base import clock
 from saferetry._consumer.offsets.store import skip_command
 from saferetry._consumer.polling.registry_watch import RegistryWatch
+from saferetry._consumer.polling.stacks import innermost_frames
 from saferetry._consumer.processing.partition import Partition
 from saferetry._driver.backend import event_loop_of, is_async
 from saferetry._driver.types import AnyClient
@@ -192,7 +192,7 @@ class HangWatch:
 
 def _runs_other_code(thread: int) -> bool:
     """Return whether a thread's MongoDB operation has called a listener, a codec or the like."""
-    innermost = sys._current_frames().get(thread)
+    innermost = innermost_frames().get(thread)
     if innermost is None:  # it has ended meanwhile
         return False
     modules = [str(frame.f_globals.get("__name__")) for frame, _ in traceback.walk_stack(innermost)]

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from types import FrameType
 
 from saferetry._base import clock, schema_registry
+from saferetry._consumer.polling.stacks import innermost_frames
 from saferetry._driver.backend import event_loop_of, is_async
 from saferetry._driver.types import AnyClient
 
@@ -53,7 +54,7 @@ class RegistryWatch:
 
     def _frames(self) -> Iterator[FrameType]:
         # All threads count, because a serializer makes the others wait for the one that asks.
-        for innermost in sys._current_frames().values():
+        for innermost in innermost_frames().values():
             yield from (frame for frame, _ in traceback.walk_stack(innermost))
         loop = event_loop_of(self._client) if is_async(self._client) else None
         for task in () if loop is None else asyncio.all_tasks(loop):
