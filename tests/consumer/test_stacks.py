@@ -4,6 +4,7 @@ import gc
 import subprocess
 import sys
 import threading
+import weakref
 
 import pytest
 
@@ -38,6 +39,15 @@ for allocations in range(1, 100):
 
 def test_a_garbage_collection_during_the_look_does_not_deadlock():
     subprocess.run([sys.executable, "-c", PROGRAM], check=True, timeout=PATIENCE)
+
+
+def test_a_function_that_was_seen_releases_its_locals_when_it_returns():
+    def handle():
+        resource = threading.Event()
+        innermost_frames()
+        return weakref.ref(resource)
+
+    assert handle()() is None
 
 
 @pytest.mark.parametrize("is_enabled", [True, False])
