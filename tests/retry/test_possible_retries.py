@@ -430,6 +430,15 @@ async def test_each_failed_range_is_found_among_nested_and_disjoint_ones(store, 
         assert (result == "refused") == any(low <= point < high for low, high in failed), point
 
 
+@with_setting
+async def test_wide_range_is_found_although_narrow_ones_have_failed_before_it(
+    store, orders, caplog
+):
+    failed = [between(10, 11), between(12, 13), between(14, 15), between(0, 40)]
+    await lose(store, lambda: orders.bulk_write([UpdateMany(each, push()) for each in failed]))
+    assert await outcome(caplog, lambda: orders.update_many(between(5, 6), push())) == "refused"
+
+
 class Grade(enum.StrEnum):
     """Ordered by rank, and only among its members."""
 
