@@ -2,8 +2,6 @@
 
 import datetime as dt
 import json
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from uuid import UUID
 
 import pytest
@@ -15,6 +13,7 @@ from saferetry._runtime.blocking import step_runner_for
 from tests.cli.inspected import REFERENCE, app, expose
 from tests.cli.runner import run_cli
 from tests.support import eventually
+from tests.support.outbox_worker import running
 
 __all__ = ["app", "expose"]
 
@@ -54,17 +53,6 @@ def ids(app, outbox, record):
         record(function, number)
     outbox.update_many({"args": {"$lt": 3}}, {"$rename": {"due": "parked"}})
     return [call["id"] for call in outbox.find().sort("ts")]
-
-
-@contextmanager
-def running(app):
-    with ThreadPoolExecutor(1) as pool:
-        run = pool.submit(app.run)
-        try:
-            yield
-        finally:
-            eventually(lambda: app.stop() or run.done(), 60)
-    run.result()
 
 
 def calls(verb, *arguments, answer=""):

@@ -4,8 +4,6 @@ import datetime as dt
 import json
 import signal
 import uuid
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from threading import Event
 
 import pytest
@@ -18,7 +16,8 @@ from tests.cli.inspected import REFERENCE, app, expose
 from tests.cli.project import project
 from tests.cli.runner import run_cli
 from tests.cli.shop_commands import text_of
-from tests.support import PATIENCE, eventually
+from tests.support import PATIENCE
+from tests.support.outbox_worker import running
 from tests.support.profiler import BALLAST, PAST, excess, profiled
 
 __all__ = ["app", "expose", "project"]
@@ -60,17 +59,6 @@ def commit(app, function, *values):
             function(value)
 
     handle(values)
-
-
-@contextmanager
-def running(app):
-    with ThreadPoolExecutor(1) as pool:
-        run = pool.submit(app.run)
-        try:
-            yield
-        finally:
-            eventually(lambda: app.stop() or run.done())
-    run.result()
 
 
 @pytest.mark.parametrize(

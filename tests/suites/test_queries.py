@@ -1,8 +1,6 @@
 """No query of saferetry's reads more as its collections grow. MongoDB's profiler sees them all."""
 
 import datetime as dt
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from uuid import uuid4
 
 import pytest
@@ -20,6 +18,7 @@ from saferetry._registry import registry_of
 from tests.cli.inspected import REFERENCE, expose
 from tests.cli.runner import run_cli
 from tests.support import CommandLog, eventually, fail_command
+from tests.support.outbox_worker import running
 from tests.support.profiler import BALLAST, PAST, excess, profiled
 
 __all__ = ["expose"]
@@ -67,17 +66,6 @@ def app(mongod, database, log, expose):
         app.after_commit(name="charge")(lambda: None)
         app.once(key="key")(lambda key: mail())("first")
         yield expose(app)
-
-
-@contextmanager
-def running(app):
-    with ThreadPoolExecutor(1) as pool:
-        run = pool.submit(app.run)
-        try:
-            yield
-        finally:
-            eventually(lambda: app.stop() or run.done(), TIMEOUT)
-    run.result()
 
 
 def wait_for_polls(log, count):
