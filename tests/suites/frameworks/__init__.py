@@ -2,4 +2,6 @@
 
 The frameworks pin their own dependencies, so each runs in a virtual environment of its own, which
 make builds from a file in `requirements/`. The tests themselves import none of them.
+
+The recipes that are proved in `tests/consumer/` meet their outage of MongoDB here.
 """
