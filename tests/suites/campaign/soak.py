@@ -21,6 +21,7 @@ from pymongo.errors import AutoReconnect, DuplicateKeyError
 
 from saferetry import App, MongoClient
 from saferetry._demo.mongod import Mongod
+from saferetry._transaction import queues
 from saferetry.errors import RetryRefusedError
 
 _SAMPLES = 12
@@ -135,4 +136,7 @@ if __name__ == "__main__":
     logging.disable()
     # Rediscover the server quickly after a network error, as PyMongo's own tests do.
     common.MIN_HEARTBEAT_INTERVAL = 0.02
+    # About one call in 700 adds a backoff level. A table that is still filling looks like a leak,
+    # so this one must reach its limit within the first third of the run.
+    queues._MAX_LEVELS = 20
     sys.exit(1 if soak(int(sys.argv[1])) else 0)
