@@ -64,6 +64,19 @@ _SESSION = {"session.timeout.ms": 4_000, "heartbeat.interval.ms": 500}
 T = TypeVar("T")
 
 
+def kafka_replacements(
+    program: str, address: str, name: str, session: dict[str, int]
+) -> dict[str, str]:
+    """Return the edits that give a program its broker, topic, group and session times."""
+    replacements = {"localhost:9092": address, '"payments"': repr(name)}
+    if '"group.id"' in program:
+        replacements['"group.id": "billing"'] = f'"group.id": {name!r}, **{session}'
+    else:
+        keywords = ", ".join(f"{key.replace('.', '_')}={ms}" for key, ms in session.items())
+        replacements['group_id="billing"'] = f"group_id={name!r}, {keywords}"
+    return replacements
+
+
 def _is_bulk_write(name: str, _frame: bytes) -> bool:
     return name == "update"
 
@@ -296,14 +309,10 @@ class RecipeRun:
         proxy = self._proxies.enter_context(Proxy(self._port))
         proxy.follow(lambda name, frame: self._choose_fault(member, name, frame))
         allow_unfired()  # not every run asks for a network fault
-        keywords = ", ".join(f"{name.replace('.', '_')}={ms}" for name, ms in _SESSION.items())
         replacements = {
             "mongodb://localhost:27017/shop?replicaSet=rs0": proxy.uri(self._name, appName=member),
             "mongodb://localhost:27017/shop": proxy.uri(self._name, appName=member),
-            "localhost:9092": self._kafka.address,
-            '"payments"': repr(self._name),
-            '"group.id": "billing"': f'"group.id": {self._name!r}, **{_SESSION}',
-            'group_id="billing"': f"group_id={self._name!r}, {keywords}",
+            **kafka_replacements(self._program, self._kafka.address, self._name, _SESSION),
         }
         program = self._program
         for old, new in replacements.items():

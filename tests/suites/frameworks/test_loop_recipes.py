@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from tests.consumer.recipe_proof import PROGRAMS
+from tests.consumer.recipe_proof import PROGRAMS, kafka_replacements
 from tests.suites.frameworks.kafka_run import SESSION, KafkaRun
 from tests.suites.frameworks.proof import edited
 
@@ -26,13 +26,7 @@ class LoopRun(KafkaRun):
         return Counter({each["_id"]: each["cents"] for each in self._site.database.accounts.find()})
 
     def adapt(self, program, member):
-        replacements = {"localhost:9092": self.kafka.address, '"payments"': repr(self.name)}
-        if '"group.id"' in program:
-            replacements['"group.id": "billing"'] = f'"group.id": {self.name!r}, **{SESSION}'
-        else:
-            times = {name.replace(".", "_"): value for name, value in SESSION.items()}
-            replacements['group_id="billing"'] = f"group_id={self.name!r}, **{times}"
-        return edited(program, replacements)
+        return edited(program, kafka_replacements(program, self.kafka.address, self.name, SESSION))
 
     def launch(self, file):
         return [sys.executable, str(file)]
