@@ -19,8 +19,16 @@ PROCESSES = 6  # two of them run the relays, which mostly wait
 PARTS = {"calls": 3}
 
 
-class _RemoteProxy(Proxy):
+class RemoteProxy(Proxy):
     """Offers as methods what another process cannot read as attributes."""
+
+    def follow(self, script):
+        """Set up a fault without requiring the running test to meet it.
+
+        All sections run at once, so that test may be waiting for another section, and can end
+        before this fault fires. The corpus checks `faults_injected` for each case instead.
+        """
+        self._configure(script)
 
     def listens_on(self):
         return self.port
@@ -41,7 +49,7 @@ def environment_for(mongod_port, kafka_address):
             server.serve_forever()
 
     with ExitStack() as proxies:
-        Proxies.register("start", lambda: proxies.enter_context(_RemoteProxy(mongod_port)))
+        Proxies.register("start", lambda: proxies.enter_context(RemoteProxy(mongod_port)))
         key = secrets.token_hex()
         server = Proxies(("127.0.0.1", 0), key.encode()).get_server()
         threading.Thread(target=serve, daemon=True).start()

@@ -103,6 +103,7 @@ def _observe_case(servers, rows):
             stack.enter_context(worker(SYNC, app, servers.kafka, shutdown_timeout=1))
         _publish_waves(publisher, topic, neighbour(servers, topic), server, commands)
         left = database[OUTBOX].count_documents({})
+    assert proxy.faults_injected(), rows
     total = WAVES * WAVE_SIZE
     numbers = _read(servers, topic)
     seen = {  # a release that stalls is no excuse for the candidate
