@@ -78,6 +78,8 @@ class PythonLoop:
         self.consumer.subscribe([topic], listener=Listener())
         if self._is_async:
             await self.consumer.start()
+        else:  # as in the manual, or a poll that times out can leave it without partitions
+            self.consumer.partitions_for_topic(topic)
 
     async def poll(self) -> list[Any]:
         poll = self.consumer.getmany if self._is_async else self.consumer.poll

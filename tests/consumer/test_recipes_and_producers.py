@@ -17,7 +17,8 @@ from aiokafka.partitioner import DefaultPartitioner
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
-from tests.consumer.producers import LostAcknowledgement, abort_then_commit, produce_with_a_retry
+from tests.consumer.broker_proxy import METADATA, SYNC_GROUP, LostAcknowledgement, SlowAnswers
+from tests.consumer.producers import abort_then_commit, produce_with_a_retry
 from tests.consumer.recipe_proof import DECODER_RECIPE, ON_FAILURE_RECIPE, PROGRAMS, THREAD_RECIPE
 from tests.outbox.publisher import Publisher
 from tests.support import eventually
@@ -64,14 +65,15 @@ class Billing:
         kafka.create_topic(self.topic)
 
     @contextmanager
-    def running(self, program, names=None, *, main=None):
+    def running(self, program, names=None, *, main=None, broker=None):
         """Run a program, in which only addresses and names change.
 
         If `main` is given, that code runs instead, and can import the module `program`.
+        `broker` is the address of a proxy to Kafka.
         """
         name = repr(self.topic)
         names = names or {SHOP_URI: self.uri, '"payments"': name, '"billing"': name}
-        program = replaced(program, {**names, "localhost:9092": self.kafka.address})
+        program = replaced(program, {**names, "localhost:9092": broker or self.kafka.address})
         assert "localhost" not in program
         file = self._folder / "program.py"
         file.write_text(program, encoding="utf-8")
@@ -138,6 +140,22 @@ def test_a_recipe_credits_what_producers_have_committed(billing, title):
     with billing.running(PROGRAMS[title]):
         billing.catch_up()
     assert billing.balances() == {"transactional": 5, "idempotent": 100, "plain": 200}
+
+
+@pytest.mark.parametrize("title", [SINGLE, COLLECTING])
+def test_kafka_python_gets_its_partitions_although_the_join_outlasts_a_poll(billing, title):
+    """A leader that has joined without the topic's metadata joins again when it arrives.
+
+    kafka-python 3 never finishes that second join if a poll times out in the middle of it.
+    """
+    billing.produce(payment("ann", 1))
+    with (
+        SlowAnswers(billing.kafka, {METADATA, SYNC_GROUP}, seconds=0.5) as proxy,
+        billing.running(PROGRAMS[title], broker=proxy.address),
+    ):
+        billing.catch_up()
+    assert proxy.delayed == {METADATA, SYNC_GROUP}
+    assert billing.balances() == {"ann": 1}
 
 
 def test_faststream_loses_no_batch_to_a_header_that_is_not_text(billing):
