@@ -149,12 +149,27 @@ def test_kafka_python_gets_its_partitions_although_the_join_outlasts_a_poll(bill
     kafka-python 3 never finishes that second join if a poll times out in the middle of it.
     """
     billing.produce(payment("ann", 1))
+    billing.committed()  # a broker's first group is so slow to start that the metadata comes first
     with (
         SlowAnswers(billing.kafka, {METADATA, SYNC_GROUP}, seconds=0.5) as proxy,
         billing.running(PROGRAMS[title], broker=proxy.address),
     ):
         billing.catch_up()
     assert proxy.delayed == {METADATA, SYNC_GROUP}
+    assert billing.balances() == {"ann": 1}
+
+
+def test_the_loop_that_writes_by_size_or_time_waits_for_its_topic(billing):
+    billing.topic += "-late"
+    with (
+        SlowAnswers(billing.kafka, {SYNC_GROUP}, seconds=0.5) as proxy,
+        billing.running(PROGRAMS[COLLECTING], broker=proxy.address),
+    ):
+        eventually(lambda: "Waiting for the topic" in billing.log(), TIMEOUT)
+        billing.kafka.create_topic(billing.topic)
+        billing.produce(payment("ann", 1))
+        billing.catch_up()
+    assert proxy.delayed == {SYNC_GROUP}
     assert billing.balances() == {"ann": 1}
 
 
