@@ -1,22 +1,94 @@
-"""A proxy in front of one broker that changes its answers, so that librdkafka meets real faults."""
+"""Proxies in front of one broker that lose, delay or change its answers."""
 
 import socket
 import struct
-import threading
+import time
 from collections import Counter
-from contextlib import suppress
 
-_FETCH, _LIST_OFFSETS, _JOIN_GROUP = 1, 2, 11
+from tests.support.tcp_proxy import TcpProxy
+
+# The API keys of requests.
+_PRODUCE, _FETCH, _LIST_OFFSETS, _JOIN_GROUP = 0, 1, 2, 11
+METADATA, SYNC_GROUP = 3, 14
+
 _FIRST_FETCH_WITH_TOPIC_IDS = 13
 _FIRST_FLEXIBLE_JOIN = 6
 _MAGIC_BYTE = 16  # its index in a batch of records
 
 
-class KafkaProxy:
-    """Forwards connections on 127.0.0.1, and advertises itself in the broker's place.
+class _BrokerProxy(TcpProxy):
+    """A context manager that forwards requests, and advertises itself in the broker's place."""
+
+    def __init__(self, kafka):
+        super().__init__()
+        self.target = kafka.address
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.close()
+
+    def _forward(self, client, server):
+        """Forward one request at a time, which is also how a broker answers them."""
+        while request := _receive(client):
+            _send(server, request)
+            api, version = struct.unpack_from(">hh", request)
+            response = _receive(server)
+            if not response or not self._intercept(response, api, version):
+                return
+            if api != _FETCH:
+                response = response.replace(_encoded(self.target), _encoded(self.address))
+            _send(client, response)
+
+    def _intercept(self, response, api, version):
+        """Return whether to send a response on, rather than close its connection.
+
+        This may change the response in place.
+        """
+        raise NotImplementedError
+
+
+class LostAcknowledgement(_BrokerProxy):
+    """Closes the connection instead of answering the first Produce.
 
     Attributes:
-        address: Its own "host:port".
+        has_happened: Whether the acknowledgement has been lost.
+    """
+
+    has_happened = False
+
+    def _intercept(self, response, api, version):
+        if api != _PRODUCE or self.has_happened:
+            return True
+        self.has_happened = True
+        return False
+
+
+class SlowAnswers(_BrokerProxy):
+    """Delays the answers to some kinds of request.
+
+    Attributes:
+        delayed: The API keys of the answers that it has delayed.
+    """
+
+    def __init__(self, kafka, api_keys, seconds):
+        super().__init__(kafka)
+        self._api_keys = api_keys
+        self._seconds = seconds
+        self.delayed = set()
+
+    def _intercept(self, response, api, version):
+        if api in self._api_keys:
+            self.delayed.add(api)
+            time.sleep(self._seconds)
+        return True
+
+
+class KafkaProxy(_BrokerProxy):
+    """Changes the broker's answers, so that librdkafka meets real faults.
+
+    Attributes:
         fetch_errors: The error code with which each partition's fetches are answered.
         join_error: The one with which a consumer's request to join its group is answered.
         garbles_records: Whether fetched records get a format that no client knows.
@@ -24,51 +96,22 @@ class KafkaProxy:
         offset_lookups: How many requests for a log's offsets it has passed on.
     """
 
-    def __init__(self, broker):
-        self._host, port = broker.split(":")
-        self._target = (self._host, int(port))
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self._port = self._listener.getsockname()[1]
-        self.address = f"127.0.0.1:{self._port}"
+    def __init__(self, kafka):
+        super().__init__(kafka)
         self.fetch_errors = {}
         self.join_error = 0
         self.garbles_records = False
         self.answered_fetches = Counter()
         self.offset_lookups = 0
-        threading.Thread(target=self._accept, daemon=True).start()
 
-    def close(self):
-        """Accept no more connections."""
-        with self._listener, suppress(OSError):
-            self._listener.shutdown(socket.SHUT_RDWR)
-
-    def _accept(self):
-        with suppress(OSError):
-            while True:
-                client, _ = self._listener.accept()
-                threading.Thread(target=self._serve, args=[client], daemon=True).start()
-
-    def _serve(self, client):
-        """Forward one request at a time, which is also how a broker answers them."""
-        with suppress(OSError), client, socket.create_connection(self._target) as broker:
-            while request := _receive(client):
-                _send(broker, request)
-                if not (response := _receive(broker)):
-                    return
-                _send(client, self._rewrite(response, *struct.unpack_from(">hh", request)))
-
-    def _rewrite(self, response, api, version):
+    def _intercept(self, response, api, version):
         self.offset_lookups += api == _LIST_OFFSETS
         if api == _FETCH:
             self._rewrite_fetch(response, version)
-            return response
         if api == _JOIN_GROUP and self.join_error:
             after_throttle_time = 9 if version >= _FIRST_FLEXIBLE_JOIN else 8
             struct.pack_into(">h", response, after_throttle_time, self.join_error)
-        host = self._host.encode()
-        return response.replace(
-            host + struct.pack(">i", self._target[1]), host + struct.pack(">i", self._port)
-        )
+        return True
 
     def _rewrite_fetch(self, response, version):
         assert version >= _FIRST_FETCH_WITH_TOPIC_IDS
@@ -131,6 +174,12 @@ def _partitions_in(response):
             yield partition, error_at, reader.skip(reader.length())
             reader.skip_tags()
         reader.skip_tags()
+
+
+def _encoded(address):
+    """Return a "host:port" as a broker advertises it."""
+    host, port = address.split(":")
+    return host.encode() + struct.pack(">i", int(port))
 
 
 def _receive(connection):

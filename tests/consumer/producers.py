@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from confluent_kafka import Producer
 
-from tests.consumer.broker_proxy import LostAcknowledgement
+from tests.consumer.kafka_proxy import LostAcknowledgement
 from tests.support import random_name
 from tests.support.broker import Broker
 

@@ -1,7 +1,7 @@
 """One failed fetch does not end a worker, and one that keeps failing is not silent."""
 
 import time
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
@@ -71,7 +71,7 @@ class Worker:
 @pytest.fixture
 def worker(open_shop, monkeypatch, caplog):
     shop = open_shop(partitions=2)
-    with closing(KafkaProxy(shop.kafka.address)) as proxy:
+    with KafkaProxy(shop.kafka) as proxy:
         worker = Worker(shop, proxy, caplog)
         clock = SimpleNamespace(monotonic=lambda: time.monotonic() + worker.skipped)
         monkeypatch.setattr(f"{MODULE}.clock", clock)

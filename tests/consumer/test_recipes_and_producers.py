@@ -17,7 +17,7 @@ from aiokafka.partitioner import DefaultPartitioner
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
-from tests.consumer.broker_proxy import METADATA, SYNC_GROUP, LostAcknowledgement, SlowAnswers
+from tests.consumer.kafka_proxy import METADATA, SYNC_GROUP, LostAcknowledgement, SlowAnswers
 from tests.consumer.producers import abort_then_commit, produce_with_a_retry
 from tests.consumer.recipe_proof import DECODER_RECIPE, ON_FAILURE_RECIPE, PROGRAMS, THREAD_RECIPE
 from tests.outbox.publisher import Publisher

@@ -45,10 +45,13 @@ class TcpProxy:
             if fault is None:
                 host, port = self.target.split(":")
                 with socket.create_connection((host, int(port))) as server:
-                    answers = threading.Thread(target=_copy, args=[server, client], daemon=True)
-                    answers.start()
-                    _copy(client, server)
-                    answers.join()
+                    self._forward(client, server)
+
+    def _forward(self, client: socket.socket, server: socket.socket) -> None:
+        answers = threading.Thread(target=_copy, args=[server, client], daemon=True)
+        answers.start()
+        _copy(client, server)
+        answers.join()
 
 
 def _copy(source: socket.socket, sink: socket.socket) -> None:
