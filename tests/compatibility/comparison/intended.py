@@ -83,7 +83,8 @@ _LOOKUP_BEFORE_EACH_REPEAT = Intended(
     ".* / (.* many.*|pipeline .*) / two lost replies",
     becomes("commands", 6),
 )
-_SINCE_0_14 = []
+_SINCE_0_15 = []
+_SINCE_0_14 = [*_SINCE_0_15]
 _SINCE_0_13 = [*_SINCE_0_14]
 _SINCE_0_12 = [*_SINCE_0_13]
 _SINCE_0_11 = [
@@ -223,4 +224,5 @@ INTENDED = {
     ],
     "0.13": _SINCE_0_13,
     "0.14": _SINCE_0_14,
+    "0.15": _SINCE_0_15,
 }
