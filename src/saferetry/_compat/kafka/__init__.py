@@ -1,1 +1,0 @@
-"""The deprecated names of `saferetry.kafka`, and the tolerance of wrong annotations."""

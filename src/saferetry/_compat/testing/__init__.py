@@ -1,1 +1,0 @@
-"""The in-memory client of release 0.1."""
