@@ -49,19 +49,18 @@ run_steps() {
   fi
 }
 
-# with_last_releases COUNT COMMAND... runs a make command with RELEASE set to each of the newest frozen releases.
-with_last_releases() {
-  local releases release
+# with_history COMMAND... runs a command that unpacks releases from the git history, unless the checkout lacks them.
+with_history() {
+  local commits commit
   make --silent mongod
-  releases=$("${VENV:-.venv}/bin/python" -c '
+  commits=$("${VENV:-.venv}/bin/python" -c '
 from tests.compatibility.upgrade.releases import COMMITS
-for release, commit in COMMITS.items():
-    print(f"{release}={commit}")' | tail -n "$1")
-  for release in $releases; do
-    if ! git cat-file -e "${release#*=}:src" 2>/dev/null; then
-      echo "WARNING: this checkout lacks release ${release%=*}. Get it with: git fetch --unshallow" >&2
+print(*COMMITS.values())')
+  for commit in $commits; do
+    if ! git cat-file -e "$commit:src" 2>/dev/null; then
+      echo "WARNING: this checkout lacks the release in commit $commit. Get it with: git fetch --unshallow" >&2
       return "$NOT_RUN"
     fi
-    "${@:2}" RELEASE="${release%=*}"
   done
+  "$@"
 }

@@ -14,8 +14,6 @@ def on_page_markdown(markdown: str, *, page: Page, **_: object) -> str:
     if page.file.src_uri != "command-line.md":
         return markdown
     group = typer.main.get_group(app)
-    # Typer's generator would document the hidden, deprecated commands too.
-    group.commands = {name: each for name, each in group.commands.items() if not each.hidden}
     text = get_docs_for_click(obj=group, ctx=typer.Context(group), name="saferetry")
     # The table of contents replaces the lists of commands, whose summaries are cut off.
     text = re.sub(r"^\*\*Commands\*\*:\n\n(\* .*\n)+", "", text, flags=re.MULTILINE)

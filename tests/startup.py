@@ -28,7 +28,7 @@ DEFAULT_WORKERS = 6
 _LEFT_OUT = (
     "Left out: the slow and real-time tests, most async twins, and the slices of the long suites.",
     "To include them, name a file or folder, as in `pytest tests/retry`.",
-    "CONTRIBUTING.md has the commands for the long suites, Apache Kafka and earlier releases.",
+    "CONTRIBUTING.md has the commands for the long suites, Apache Kafka and the last release.",
 )
 _IS_DEFAULT_RUN = pytest.StashKey[bool]()
 

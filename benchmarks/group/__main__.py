@@ -147,7 +147,7 @@ def main() -> None:
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument("--rounds", type=int, default=3, help="measurements per variant")
     parser.add_argument("--seconds", type=float, help="of each run; 10, or 120 for fairness")
-    parser.add_argument("--against", choices=releases.COMMITS, default=list(releases.COMMITS)[-1])
+    parser.add_argument("--against", choices=releases.COMMITS, default=releases.LAST)
     options = parser.parse_args()
     with (
         Broker(KraftCluster(1)) as broker,

@@ -226,8 +226,7 @@ def test_titles_that_the_code_cites_exist() -> None:
 
 
 def test_the_tables_of_the_reference_agree_with_the_code() -> None:
-    names = re.findall(r"(\w+)=", repr(Settings()))  # one field keeps a former name for pickles
-    assert len(names) == len(fields(Settings))
+    names = [each.name for each in fields(Settings)]
     settings = {
         f"SAFERETRY_{name.upper()}": str(getattr(Settings(), name)).lower() for name in names
     }

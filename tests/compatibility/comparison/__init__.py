@@ -1,8 +1,8 @@
-"""Runs ordinary programs on a release and on the working tree, and compares what they do.
+"""Runs ordinary programs on the last release and on the working tree, and compares what they do.
 
 `corpus/` multiplies a few tables into thousands of cases, and `programs/` has whole programs.
 Neither says what is right: the release does. A difference fails the run unless `intended.py` lists
-it with its line in the changelog.
+it.
 
 An entry that no longer matches a difference fails too. The run compares what each program stores,
 returns and raises, and what its handler receives. A new row of a table is tried everywhere in its
@@ -20,7 +20,7 @@ The workloads also count commands, examined documents and messages that stay in 
 differs only if it has grown beyond its tolerance, and no time is compared. Sharded clusters are not
 part of the comparison.
 
-For `make compare`, `RELEASE=0.5` selects another release, `CANDIDATE` replaces the working tree
-with a release or a `src` folder, and `SECTIONS="calls relay"` runs a part. All observations are
+For `make compare`, `BASE` replaces the release with another commit, which shows whether a
+refactoring has changed anything, and `SECTIONS="calls relay"` runs a part. All observations are
 left in `.out/comparison`.
 """

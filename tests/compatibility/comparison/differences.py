@@ -21,17 +21,17 @@ class Difference:
 
 @dataclass(frozen=True)
 class Intended:
-    """A correction that the changelog announces.
+    """A correction of what the last release does.
 
     Attributes:
-        changelog: Words of its entry, in the section of a later release than the compared one.
+        reason: Why the behaviour has changed.
         section: The section of the corpus in which it shows.
         cases: A regular expression for the rest of the name of each case that it changes.
         now: Takes a difference and all observations of the candidate, and returns the new
             observation, or `UNCHANGED` if the correction does not affect it. No other is excused.
     """
 
-    changelog: str
+    reason: str
     section: str
     cases: str
     now: Callable[[Difference, dict], object]
@@ -39,11 +39,6 @@ class Intended:
     def explains(self, difference, candidate):
         is_covered = re.fullmatch(f"{self.section} / (?:{self.cases})", difference.case)
         return bool(is_covered) and difference.candidate == self.now(difference, candidate)
-
-    def is_announced(self, changelog, release):
-        """Return whether the changelog has the words above the section of this release."""
-        later, heading, _ = changelog.partition(f"\n## {release}.")
-        return bool(heading) and " ".join(self.changelog.split()) in " ".join(later.split())
 
 
 def differences(released, candidate):

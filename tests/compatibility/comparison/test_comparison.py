@@ -1,8 +1,7 @@
-"""The working tree does what the last release did, apart from what the changelog announces.
+"""The working tree does what the last release did, apart from the intended corrections.
 
-    COMPARE_RELEASE    Another release to compare with, such as 0.5.
-    COMPARE_CANDIDATE  A release or a `src` folder, instead of the working tree.
-    COMPARE_SECTIONS   Only these sections, such as "calls decoding".
+    COMPARE_BASE      A commit to compare with instead, from which no difference is intended.
+    COMPARE_SECTIONS  Only these sections, such as "calls decoding".
 
 All observations are left in `.out/comparison`.
 """
@@ -10,7 +9,6 @@ All observations are left in `.out/comparison`.
 import json
 import os
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
@@ -21,8 +19,7 @@ from tests.compatibility.upgrade import releases
 
 pytestmark = [pytest.mark.history, pytest.mark.apache_kafka, pytest.mark.timeout(1800)]
 
-RELEASE = os.environ.get("COMPARE_RELEASE") or list(releases.COMMITS)[-1]
-CANDIDATE = os.environ.get("COMPARE_CANDIDATE") or running.ROOT / "src"
+BASE = os.environ.get("COMPARE_BASE")
 SECTIONS = os.environ.get("COMPARE_SECTIONS", "").split() or running.SECTIONS
 OUTPUT = running.ROOT / ".out" / "comparison"
 
@@ -30,12 +27,8 @@ OUTPUT = running.ROOT / ".out" / "comparison"
 @pytest.fixture(scope="module")
 def runs(mongod, kafka, tmp_path_factory):
     """The future observations of the release and of the candidate, for each section."""
-    sources = [
-        releases.extract(version, tmp_path_factory.mktemp("release"))
-        if version in releases.COMMITS
-        else Path(version).resolve()
-        for version in (RELEASE, CANDIDATE)
-    ]
+    folder = tmp_path_factory.mktemp("release")
+    sources = [releases.extract(BASE or releases.LAST, folder), running.ROOT / "src"]
     with (
         running.environment_for(mongod.port, kafka.address) as environment,
         ThreadPoolExecutor(running.PROCESSES) as pool,
@@ -53,12 +46,12 @@ def test_the_differences_are_exactly_the_intended_ones(section, runs):
     for side, observations in (("release", released), ("candidate", candidate)):
         (OUTPUT / f"{section}-{side}.json").write_text(json.dumps(observations, indent=1))
     print(f"{section}: {len(candidate)} cases")
-    intended = [each for each in INTENDED.get(RELEASE, ()) if each.section == section]
+    intended = [] if BASE else [each for each in INTENDED if each.section == section]
 
     found = differences(released, candidate)
 
     if breaks := unexplained(found, intended, candidate):
-        pytest.fail(f"differences from {RELEASE}:\n\n{report(breaks)}", pytrace=False)
+        pytest.fail(f"differences from {BASE or releases.LAST}:\n\n{report(breaks)}", pytrace=False)
     assert stale(found, intended, candidate) == []
     # Otherwise a mistake in the corpus could make both sides fail alike.
     assert candidate

@@ -1,6 +1,6 @@
-"""Lets a release write its API, its commands' JSON and its stored data into `data/`.
+"""Lets the last release write its API, its commands' JSON and its stored data into `data/`.
 
-KAFKA_SERVER=apache python -m tests.compatibility.harness.record 0.6
+KAFKA_SERVER=apache python -m tests.compatibility.harness.record
 """
 
 import argparse
@@ -13,7 +13,7 @@ from pymongo import MongoClient
 
 from tests.compatibility import fixtures
 from tests.compatibility.handlers_0_2 import DATABASE
-from tests.compatibility.harness.release import Release, releases_since
+from tests.compatibility.harness.release import LAST_RELEASE
 from tests.compatibility.upgrade import releases
 from tests.support import Mongod
 from tests.support.broker import Broker, uses_embedded_broker
@@ -60,8 +60,8 @@ def record_data(release, source, uri, broker):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("release", type=Release, choices=releases_since("0.3"))
-    release = parser.parse_args().release
+    parser.parse_args()
+    release = LAST_RELEASE
     if uses_embedded_broker():
         parser.error("the outbox needs Apache Kafka: set KAFKA_SERVER=apache")
     with TemporaryDirectory() as folder, Mongod() as server, Broker(dedicated=True) as broker:

@@ -9,7 +9,7 @@ import pytest
 from tests import compatibility
 from tests.compatibility import fixtures, metrics_0_3, processes
 from tests.compatibility.harness import restore
-from tests.compatibility.upgrade.releases import COMMITS
+from tests.compatibility.upgrade.releases import COMMITS, LAST
 
 _FOLDER = Path(compatibility.__file__).parent
 
@@ -59,8 +59,6 @@ class Release:
 
     def run_stage(self, name, *arguments, **variables):
         """Run a function of `stages` in a new process, and return its findings."""
-        if self.version == "0.3":  # its findings have another form
-            return processes.call(f"stages_0_3:{name}", *arguments, **variables)
         return processes.call(f"harness.stages:{name}", self.version, *arguments, **variables)
 
     def measure(self, uri, database, broker, **variables):
@@ -97,6 +95,8 @@ def each_release_since(first, scope="module"):
 
     return release
 
+
+LAST_RELEASE = Release(LAST)
 
 # The tests that concern only one release know it by these names.
 restore_0_3 = Release("0.3")

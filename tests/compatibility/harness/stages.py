@@ -38,7 +38,6 @@ def describe_api(_version):
     with redirect_stdout(io.StringIO()) as printed:
         stages_0_3.describe_api()
     api = json.loads(printed.getvalue())
-    del api["dead_letter_commands"]
     api["subcommands"] = [
         {"group": group, **command}
         for group in _GROUPS

@@ -1,4 +1,4 @@
-"""Release 0.11 and this one honour each other's records of methods."""
+"""The records that release 0.11 has stored for methods are honoured."""
 
 import pytest
 
@@ -60,14 +60,13 @@ for offset in range(int(count)):
 """
 
 
-@pytest.mark.parametrize("release", ["0.11"])
-def test_each_release_skips_what_the_other_has_done(release, uri, admin, database_name, tmp_path):
-    sources = {release: releases.extract(release, tmp_path), "current": releases.CURRENT}
+def test_what_the_release_has_done_is_skipped(uri, admin, database_name, tmp_path):
+    sources = {"0.11": releases.extract("0.11", tmp_path), "current": releases.CURRENT}
     script = tmp_path / "sinks.py"
     script.write_text(PROGRAM)
     effects = admin[database_name].effects
 
-    for name, count in [(release, 2), ("current", 4), (release, 6)]:
+    for name, count in [("0.11", 2), ("current", 4)]:
         releases.python(str(script), uri, name, str(count), source=sources[name])
 
         totals = effects.aggregate([{"$sortByCount": "$by"}])

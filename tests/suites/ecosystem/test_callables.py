@@ -32,8 +32,6 @@ def expected_error(route, cell):
         return errors.get(route)
     if route == "Django's signals" and cell.startswith(("topic", "after_commit")):
         return "TypeError"  # these take neither a `signal` nor a `sender`
-    if route == "Django's signals" and cell.startswith("handler"):
-        return "a record key is"  # release 0.1 derives it from the first argument, the signal
     if route == "dill" and cell.endswith("method, script"):
         return "PicklingError"  # dill sends a script's class by value
     if cell.startswith("after_commit"):
