@@ -1,0 +1,146 @@
+"""A `Decimal` in a typed message has the digits that were sent, and other fields are unaffected."""
+
+import datetime as dt
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Annotated, Any, TypedDict
+
+import pydantic
+import pytest
+from bson import ObjectId
+from pydantic import AfterValidator, BaseModel, BeforeValidator, Field
+
+from saferetry import App
+from saferetry.testing import AsyncMockClient, MockClient, feed
+
+LARGE = "99999999999999.99"
+
+
+class Payment(BaseModel):
+    amount: Decimal
+
+
+class StrictPayment(BaseModel, strict=True, arbitrary_types_allowed=True):
+    amount: Decimal
+    at: dt.datetime | None = None
+    count: int = 0
+    ratio: float = 0
+    id: ObjectId | None = None
+    details: Any = None
+
+
+@dataclass
+class PlainPayment:
+    amount: Decimal
+
+
+class PaymentDict(TypedDict):
+    amount: Decimal
+
+
+def consume(annotation, payload):
+    """Return what the handler gets, or else the exception of the dead letter."""
+    app = App("shop", MockClient(), database="shop")
+    received = []
+
+    @app.topic("payments", dead_letters="dead")
+    def handle(value: annotation):
+        received.append(value)
+
+    letters = feed(app, "payments", payload)
+    return letters[0].exception if letters else received[0]
+
+
+@pytest.mark.parametrize(
+    "number",
+    [
+        LARGE,
+        f"-{LARGE}",
+        "1.000000000000000001",
+        "9007199254740993.0",
+        "9007199254740993e-2",
+        "1.2345678901234567891E+5",
+        "1e-400",
+        "123456789012345678901234567890",
+        "19.99",
+    ],
+)
+def test_a_number_keeps_its_digits(number):
+    assert consume(Payment, f'{{"amount": {number}}}').amount == Decimal(number)
+    assert consume(Decimal, number) == Decimal(number)
+
+
+@pytest.mark.parametrize("kind", [Payment, StrictPayment, PlainPayment, PaymentDict])
+def test_numbers_that_are_one_float_stay_apart(kind):
+    numbers = [LARGE, "99999999999999.98", "99999999999999.985"]
+    payload = ",".join(f'{{"amount": {number}}}' for number in numbers)
+    assert consume(list[kind], f"[{payload}]") == [kind(amount=Decimal(x)) for x in numbers]
+
+
+def test_an_async_handler_gets_the_digits():
+    app = App("shop", AsyncMockClient(), database="shop")
+    received = []
+
+    @app.topic("payments")
+    async def handle(payment: Payment):
+        received.append(payment.amount)
+
+    feed(app, "payments", f'{{"amount": {LARGE}}}')
+    assert received == [Decimal(LARGE)]
+
+
+@pytest.mark.parametrize("object_id", ["null", '{"$oid": "65f000000000000000000000"}'])
+def test_other_fields_get_the_same_number_as_a_plain_float(object_id):
+    payment = consume(
+        StrictPayment,
+        f'{{"details": [{LARGE}, 0.5, "{LARGE}"], "amount": {LARGE}, "ratio": {LARGE}, '
+        f'"at": "2024-02-29T00:00:00", "id": {object_id}}}',
+    )
+    assert payment.amount == Decimal(LARGE)
+    assert payment.details == [float(LARGE), 0.5, LARGE]
+    assert [type(each) for each in (payment.ratio, *payment.details)] == [float, float, float, str]
+
+
+def test_a_strict_model_stays_strict():
+    error = consume(StrictPayment, f'{{"amount": {LARGE}, "count": "1"}}')
+    assert [each["loc"] for each in error.errors()] == [("count",)]
+
+
+def test_malformed_json_gets_pydantics_error():
+    assert consume(Payment, f'{{"amount": {LARGE}').errors()[0]["type"] == "json_invalid"
+
+
+@pytest.mark.parametrize(
+    ("annotation", "expected"),
+    [
+        (Decimal | str, Decimal(LARGE)),
+        (int | Decimal | None, Decimal(LARGE)),
+        (float | Decimal, float(LARGE)),
+        (Annotated[Decimal, Field(ge=Decimal(LARGE))], Decimal(LARGE)),
+        (Annotated[Decimal, AfterValidator(lambda amount: amount * 100)], Decimal(LARGE) * 100),
+        (Annotated[Decimal, BeforeValidator(lambda given: max(given, 0))], Decimal(LARGE)),
+        (Annotated[Decimal, BeforeValidator(lambda given: Decimal(str(given)))], Decimal(LARGE)),
+    ],
+)
+def test_unions_constraints_and_validators_see_the_digits(annotation, expected):
+    (value,) = consume(list[annotation], f"[{LARGE}]")
+    assert (type(value), value) == (type(expected), expected)
+
+
+def test_a_limit_is_not_met_by_rounding():
+    limited = Annotated[Decimal, Field(lt=Decimal(LARGE))]
+    assert isinstance(consume(list[limited], f"[{LARGE}]"), pydantic.ValidationError)
+
+
+def test_the_message_fails_if_the_digits_would_change_another_field():
+    annotation = tuple[Decimal, dt.date | dt.datetime]
+    error = consume(annotation, f'[{LARGE}, "2024-02-29T00:00:00"]')
+    assert "send it as a string" in str(error)
+
+
+def test_an_ordinary_message_is_validated_once():
+    seen = []
+    counted = Annotated[Decimal, AfterValidator(seen.append)]
+    payload = f'[19.99, 0.30000000000000004, 1709164800000000000, "{LARGE}", "1.2.3.4.5.6.7.8.9 "]'
+    consume(tuple[counted, float, int, Decimal, str], payload)
+    assert seen == [Decimal("19.99")]
