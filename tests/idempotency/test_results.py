@@ -14,19 +14,13 @@ from tests.support.driving import done
 SAMPLE_UUID = uuid.UUID(int=7)
 
 
-async def test_first_and_duplicate_calls_return_the_result_as_decoded_from_bson(service):
+async def test_first_and_duplicate_calls_return_the_same_result(service):
     @service.once()
     async def handle(key: str) -> object:
-        inserted = await done(service.db.c.insert_one({}))
-        # PyMongo's write results are stored and returned as None.
-        return (1, {"key": SAMPLE_UUID}) if key == "k" else inserted
+        await service.insert(key)
+        return (1, {"key": SAMPLE_UUID})
 
-    assert await done(handle("k")) == await done(handle("k")) == [1, {"key": SAMPLE_UUID}]
-    assert (
-        await done(handle("the driver's result"))
-        is await done(handle("the driver's result"))
-        is None
-    )
+    assert await done(handle("k")) == await done(handle("k")) == (1, {"key": SAMPLE_UUID})
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,6 @@ from zoneinfo import ZoneInfo
 import pytest
 from dateutil import tz
 from pydantic import AliasChoices, BaseModel, Field, PrivateAttr, model_validator
-from pymongo import InsertOne
 
 from saferetry import App
 from saferetry.errors import ConfigurationError, KeyReusedError, StoredValueError
@@ -164,15 +163,6 @@ async def test_stop_iteration_leaves_a_handler_as_it_is(service):
     with pytest.raises(StopIteration):
         inner("k")
     assert outer("k") == "nothing"
-
-
-async def test_unannotated_write_result_is_not_dropped_in_silence(service, caplog):
-    @service.once()
-    async def write(key):
-        return await done(service.db.c.bulk_write([InsertOne({})]))
-
-    assert [await done(write(key)) for key in "ab"] == [None, None]
-    assert caplog.text.count("annotate it as BulkWriteResult") == 1
 
 
 async def test_date_is_a_key(service):

@@ -1,4 +1,4 @@
-"""A tuple comes back as a list, which Flask sends with status 200. The log says so."""
+"""A view can return a handler's body and status, also for a repeated request."""
 
 from http import HTTPStatus
 
@@ -27,34 +27,23 @@ def client_of(view):
     return web.test_client()
 
 
-def warnings(caplog):
-    return [line for line in caplog.messages if "Flask" in line]
-
-
 @pytest.mark.parametrize(
     "result", [(DECLINED, 402), (DECLINED, HTTPStatus.PAYMENT_REQUIRED, {"Retry-After": "5"})]
 )
-def test_a_body_with_a_status_is_reported_once_with_a_remedy_that_works(service, caplog, result):
-    pay = handler_that_returns(service, result)
-
-    def unpacking_view(key):
-        body, status, *headers = pay(key)
-        return body, status, *headers
-
-    assert client_of(pay).post("/a").status_code == 200
-    mended = client_of(unpacking_view)
-    assert [mended.post(path).status_code for path in ("/a", "/b")] == [402, 402]
-
-    (warning,) = warnings(caplog)
-    assert "unpack" in warning
+def test_a_body_is_sent_with_its_status(service, caplog, result):
+    client = client_of(handler_that_returns(service, result))
+    for response in (client.post("/a"), client.post("/a")):
+        assert (response.status_code, response.json) == (402, DECLINED)
+        assert response.headers.get("Retry-After") == ("5" if result[2:] else None)
+    assert "plain BSON" not in caplog.text
 
 
-def test_nothing_is_reported_outside_a_request(service, caplog):
-    assert handler_that_returns(service, (DECLINED, 402))("a") == [DECLINED, 402]
-    assert warnings(caplog) == []
+def test_a_view_may_convert_the_result_itself(service):
+    pay = handler_that_returns(service, (DECLINED, 402))
+    client = client_of(lambda key: tuple(pay(key)))
+    assert [client.post("/a").status_code for _ in range(2)] == [402, 402]
 
 
-@pytest.mark.parametrize("result", [("order", True), ("order", 250), (), [DECLINED, 402]])
-def test_other_results_are_not_reported(service, caplog, result):
-    assert client_of(handler_that_returns(service, result)).post("/a").json == list(result)
-    assert warnings(caplog) == []
+def test_a_list_is_still_sent_as_json(service):
+    response = client_of(handler_that_returns(service, [DECLINED, 402])).post("/a")
+    assert (response.status_code, response.json) == (200, [DECLINED, 402])

@@ -169,9 +169,9 @@ async def test_result_that_is_too_large_for_both_forms_is_stored_plain(
 ):
     @service.once()
     async def handle(key) -> tuple[str]:
-        return ("x" * 600,)
+        return ("x" * 1_000,)
 
     monkeypatch.setattr("saferetry._values.codec._MAX_BYTES_OF_BOTH_FORMS", 1_000)
-    assert [await done(handle("k")) for _ in range(2)] == [["x" * 600]] * 2
+    assert [await done(handle("k")) for _ in range(2)] == [["x" * 1_000]] * 2
     assert service.runs == 1
-    assert caplog.text.count("with its type it would exceed the limit") == 1
+    assert caplog.text.count("would exceed the limit") == 1

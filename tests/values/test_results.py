@@ -287,7 +287,8 @@ async def test_without_pydantic_plain_results_work_and_others_name_the_extra(ser
     deploy(service, Decimal, Decimal(1))("decimal")
     monkeypatch.setitem(sys.modules, "pydantic", None)
     handle = deploy(service, Point, Point(1, 2))
-    assert handle("point") == handle("k") == handle("k") == [1, 2]
+    assert handle("point") == [1, 2]
+    assert handle("k") == handle("k") == (1, 2)
     with pytest.raises(ConfigurationError, match=r"\[pydantic\]"):
         deploy(service, Decimal, Decimal(1))("new")
     with pytest.raises(StoredValueError, match=r"\[pydantic\]"):
