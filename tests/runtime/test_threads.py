@@ -25,6 +25,7 @@ LOOPS = {
     "slow": f"{CONSUMER}._watch",
     "relay": "_outbox.relay.loop.Relay._compete",
     "calls-0": "_outbox.calls.workers.CallWorkers._claim",
+    "leases": "_outbox.calls.leases.CallLeases.keep",
     "health": "_health.gauges.Sampler._sample_state",
     "backlog": "_health.gauges.Sampler._sample_backlog",
     "logins": "_kafka.logins.KafkaLogins.rejections",
