@@ -135,10 +135,18 @@ def test_a_change_covers_the_chosen_parked_calls_and_can_be_repeated(
     first = calls(verb, *arguments, answer="y\n")
     assert f"Parked calls to {verb}: {3 - len(left)}." in first.stdout
     again = calls(verb, *arguments)
-    assert (again.exit_code, again.stdout) == (0, f"There is no parked call to {verb}.\n")
+    assert again.stdout == f"There is no parked call to {verb}.\n"
+    assert first.exit_code == again.exit_code == int((verb, choice) == ("retry", "ID"))
     assert parked_ids() == [ids[number] for number in left]
     assert outbox.count_documents({}) == (4 if verb == "retry" else 1 + len(left))
     assert outbox.find_one({"id": ids[3]}) == waiting
+
+
+def test_a_retry_by_id_succeeds_only_for_a_parked_call(ids):
+    assert calls("retry", ids[0], "--yes").exit_code == 0
+    waiting = calls("retry", ids[3], "--yes")
+    assert waiting.exit_code == 1
+    assert "Only a parked call can be retried" in waiting.output
 
 
 @pytest.mark.parametrize("verb", ["retry", "discard"])

@@ -126,9 +126,9 @@ def test_only_a_discard_by_id_touches_a_repeated_call(healthy, outbox):
         ("discard", "--function=mail"),
         ("retry", "--all"),
         ("retry", "--function=mail"),
-        ("retry", healthy["id"]),
     ]:
         assert f"There is no parked call to {verb}." in calls(verb, choice, "--yes").stdout
+    assert run_cli("calls", "retry", REFERENCE, healthy["id"], "--yes").exit_code == 1
     assert outbox.find_one() == healthy
 
 
