@@ -97,6 +97,22 @@ async def test_a_failing_call_is_retried_parked_and_released_with_one_key(servic
 
 
 @sync_only
+async def test_each_failed_attempt_logs_one_warning(service, caplog):
+    errors = [OSError()] * 3
+
+    @service.app.after_commit
+    def send():
+        if errors:
+            raise errors.pop()
+
+    await committing(service)(send)
+    async with running(service) as until:
+        await until(lambda: not pending(service))
+    levels = [each.levelname for each in caplog.records if "send: call" in each.getMessage()]
+    assert levels.count("WARNING") == 3
+
+
+@sync_only
 async def test_a_lease_excludes_other_workers_and_a_late_one_cannot_shorten_it(service):
     service.app.after_commit(name="other", lease=0.001)(lambda: None)
     await committing(service)(service.app.after_commit(lease=3_600)(lambda: None))
