@@ -151,7 +151,7 @@ def test_finished_work_is_not_repeated_and_keeps_its_result(results, database, u
 
 @pytest.mark.usefixtures("results")
 def test_a_batch_gets_only_the_messages_without_a_marker(database):
-    migrate(database.saferetry_records, ON_ORDER, handler="on_orders")
+    migrate(database.saferetry_records, ON_ORDER, handler="on_orders", stream="orders")
     on_orders([message_at(42), message_at(43)])
     assert runs == [43]
 
@@ -169,8 +169,10 @@ def test_without_the_migration_the_work_is_repeated():
 
 
 @pytest.mark.usefixtures("recorded")
-@pytest.mark.parametrize("other", [{"epoch": "3"}, {"group": "audit"}], ids=str)
-def test_the_markers_of_another_epoch_or_group_skip_nothing(database, other):
+@pytest.mark.parametrize(
+    "other", [{"epoch": "3"}, {"group": "audit"}, {"stream": "returns"}], ids=str
+)
+def test_the_markers_of_another_epoch_group_or_topic_skip_nothing(database, other):
     migrate(database.saferetry_records, {**ON_ORDER, **other})
     on_order(message_at(42))
     assert runs == [42]
