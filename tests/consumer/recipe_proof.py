@@ -40,6 +40,7 @@ PROGRAMS |= {title: text for _, title, text in _FRAMEWORK_BLOCKS if title.starts
 # These cannot run alone.
 THREAD_RECIPE = PROGRAMS.pop("consumer_thread.py")
 ON_FAILURE_RECIPE = PROGRAMS.pop("store_failure.py")
+TAKEOVER_RECIPE = PROGRAMS.pop("takeover.py")
 DECODER_RECIPE = PROGRAMS.pop("faststream_decoder.py")
 _VARIABLES = [
     variable

@@ -67,7 +67,7 @@ def test_running_consumer_reprocesses_messages_after_a_backup_is_restored(
 
 def test_worker_skips_a_partition_that_is_waiting_for_a_rewind() -> None:
     topic = SimpleNamespace(max_batch_size=1, buffers_writes=False)
-    store = SimpleNamespace(app="shop", next_offset=5)
+    store = SimpleNamespace(app="shop", next_offset=5, is_assigned=False)
     partition = Partition(topic, store, client=None, run_steps=None, dead_letters=None)
     partition.buffer.extend(["a stale message, which would raise if it were processed"], [1])
     # Another worker has requested the rewind since this one checked `has_work`.

@@ -17,6 +17,7 @@ READ_COMMITTED = 'isolation_level="read_committed"'
         ("existing-consumer.md", "single_message_loop.py", READ_COMMITTED),
         ("existing-consumer.md", "kafka_python_loop.py", READ_COMMITTED),
         ("existing-consumer.md", "aiokafka_loop.py", READ_COMMITTED),
+        ("existing-consumer.md", "confluent_loop.py", '"check.crcs": True'),
         ("frameworks.md", "faststream_app.py", READ_COMMITTED),
         ("frameworks.md", "faststream_app.py", "parser=parse"),
         ("tutorial.md", "send.py", '"enable.idempotence": True'),
