@@ -2,8 +2,10 @@
 
 import asyncio
 import logging
+import sys
 import threading
 from contextlib import ExitStack
+from unittest import mock
 
 import pymongo
 import pytest
@@ -12,6 +14,9 @@ from pymongo.monitoring import CommandListener
 
 import saferetry
 from saferetry import events
+from saferetry._base import clock
+from saferetry._consumer.offsets.waits import MongoDBWait
+from saferetry._consumer.polling.hangs import HangWatch
 from saferetry.errors import SafeRetryError
 from tests.consumer.waiting import both_apis
 from tests.support import PATIENCE, eventually, fail_command, hold_inserts
@@ -21,7 +26,12 @@ pytestmark = pytest.mark.real_time
 
 SETTINGS = {"max.poll.interval.ms": 2_000, "shutdown_timeout": 0.1}
 TEN_MINUTES = 600_000  # milliseconds
-HELD_UP = "A MongoDB operation is held up in this process"
+HELD_UP = "A MongoDB operation has outlasted the client's timeout"
+# With these, a wait is excused for three seconds.
+IMPATIENT = {
+    "socketTimeoutMS": 1_000,
+    "saferetry": saferetry.Settings(retry_ms=1_000, handler_retry_ms=1_000),
+}
 WRITE_CONFLICT = 112
 EXCEEDED_TIME_LIMIT = 262
 CHECK_FIRST = "Check MongoDB first.*saferetry skip"
@@ -182,6 +192,47 @@ def test_a_wait_without_a_timeout_stops_the_worker_and_no_skip_is_advised(worker
     assert "skip" not in error
 
 
+@both_apis
+def test_a_wait_beyond_the_clients_timeout_and_retries_stops_the_worker(worker, api_name):
+    effects = worker.connect(api_name, **IMPATIENT)
+
+    async def insert():
+        with pymongo.timeout(3600):
+            await done(effects.insert_one({}))
+
+    worker.handle_with(insert)
+    with worker.hold_inserts():
+        assert "skip" not in worker.assert_stops(HELD_UP)
+
+
+@pytest.mark.parametrize(
+    ("options", "settings", "seconds"),
+    [
+        ({"socketTimeoutMS": 10_000}, {"retry_ms": 1_000, "handler_retry_ms": 60_000}, 70),
+        ({"socketTimeoutMS": 10_000}, {"retry_ms": 90_000, "handler_retry_ms": 1_000}, 90),
+        ({"socketTimeoutMS": 60_000}, {"retry_ms": 1_000, "handler_retry_ms": 1_000}, 180),
+        ({"timeoutMS": 60_000}, {"retry_ms": 1_000, "handler_retry_ms": 5_000}, 65),
+    ],
+    ids=["handler's budget", "client's budget", "three socket timeouts", "timeoutMS"],
+)
+def test_a_wait_is_excused_for_as_long_as_it_may_be_retried(
+    driven_clock, options, settings, seconds
+):
+    client = saferetry.MongoClient(
+        connect=False, saferetry=saferetry.Settings(**settings), **options
+    )
+    watch = HangWatch(client, poll_interval=10, reporter=mock.Mock())
+    start = clock.monotonic()
+    partition = mock.Mock(working_since=start, mongodb_wait=MongoDBWait.begin(), time_limit=10)
+    partition.seconds_decoding = partition.list_length = 0
+    with client, pytest.raises(SafeRetryError, match=HELD_UP):
+        for partition.seconds_working in range(1, 1_000):
+            clock.sleep(1)
+            watch.check([partition], start)
+    # The wait's first second counts too.
+    assert partition.seconds_working == pytest.approx(seconds + 10, abs=1)
+
+
 @pytest.mark.parametrize("transaction", [False, True], ids=["no_transaction", "outside"])
 def test_a_wait_outside_a_transaction_stops_the_worker(worker, transaction):
     effects = worker.connect()
@@ -198,19 +249,24 @@ def test_a_wait_outside_a_transaction_stops_the_worker(worker, transaction):
 # What hangs outside the handler
 
 
-@pytest.mark.parametrize("timeout", [TEN_MINUTES, None])
-def test_a_task_that_blocks_the_event_loop_stops_the_worker(worker, timeout):
-    effects = worker.connect("async", socketTimeoutMS=timeout)
+@pytest.mark.parametrize(
+    ("options", "remedy"),
+    [(IMPATIENT, HELD_UP), ({"socketTimeoutMS": None}, "socketTimeoutMS")],
+    ids=["timeout", "no timeout"],
+)
+def test_a_task_that_blocks_the_event_loop_stops_the_worker(worker, options, remedy):
+    effects = worker.connect("async", **options)
 
     async def insert():
         await effects.insert_one({})
         asyncio.get_running_loop().call_soon(worker.hang)
 
     worker.handle_with(insert)
-    worker.assert_stops(HELD_UP)
+    worker.assert_stops(remedy)
 
 
-def test_an_async_decoder_that_hangs_stops_the_worker(worker):
+def test_an_async_decoder_that_hangs_stops_the_worker(worker, monkeypatch):
+    monkeypatch.delitem(sys.modules, "confluent_kafka.schema_registry", raising=False)
     worker.connect("async")
 
     async def decode(payload):
@@ -225,14 +281,14 @@ def test_an_async_decoder_that_hangs_stops_the_worker(worker):
 def test_a_command_listener_that_hangs_stops_the_worker(worker, api_name, command):
     has_begun = threading.Event()  # the worker's start has such commands too
     listener = OnCommand(command, lambda: has_begun.is_set() and worker.hang())
-    effects = worker.connect(api_name, event_listeners=[listener])
+    effects = worker.connect(api_name, event_listeners=[listener], **IMPATIENT)
     worker.handle_with(lambda: has_begun.set() or effects.insert_one({}))
     assert "skip" not in worker.assert_stops(HELD_UP)
 
 
 def test_a_codec_that_hangs_stops_the_worker(worker):
     options = CodecOptions(type_registry=TypeRegistry(fallback_encoder=worker.hang))
-    effects = worker.connect().with_options(options)
+    effects = worker.connect(**IMPATIENT).with_options(options)
     worker.handle_with(lambda: effects.insert_one({"value": object()}))
     worker.assert_stops("")
 
@@ -240,7 +296,7 @@ def test_a_codec_that_hangs_stops_the_worker(worker):
 def test_a_listener_that_waits_for_its_own_client_stops_the_worker(worker, shop, mongod):
     with pymongo.MongoClient(mongod.uri) as audit, worker.hold_inserts():
         listener = OnCommand("distinct", lambda: audit[shop.db.name].effects.insert_one({}))
-        effects = worker.connect(event_listeners=[listener])
+        effects = worker.connect(event_listeners=[listener], **IMPATIENT)
         worker.handle_with(lambda: effects.distinct("value"))
         worker.assert_stops(HELD_UP)
 
@@ -258,7 +314,7 @@ def test_an_event_listener_that_hangs_stops_the_worker(worker):
 
 def test_a_log_handler_that_hangs_in_a_lookup_stops_the_worker(worker, caplog):
     """The handler has failed, and the driver logs the lookup of the offset that follows."""
-    worker.connect()
+    worker.connect(**IMPATIENT)
     failed_in = []
 
     def fail():

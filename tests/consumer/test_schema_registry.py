@@ -11,6 +11,7 @@ import sys
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import Annotated, Literal, NotRequired, TypedDict
+from unittest import mock
 
 import pydantic
 import pytest
@@ -19,6 +20,7 @@ from bson import Int64
 from confluent_kafka.schema_registry import (
     AsyncSchemaRegistryClient,
     Schema,
+    SchemaRegistryClient,
     SchemaRegistryError,
     header_schema_id_serializer,
 )
@@ -35,8 +37,13 @@ from google.rpc.context.attribute_context_pb2 import AttributeContext
 from google.rpc.http_pb2 import HttpHeader, HttpResponse
 
 from saferetry import App, AsyncMongoClient, Message
+from saferetry._base import clock
 from saferetry._base.error_details import reason_of
+from saferetry._base.steps import run
 from saferetry._consumer.admin.redrive import LetterFilter
+from saferetry._consumer.processing.execution import BatchExecutor
+from saferetry._kafka.registry_check import check_registry_client
+from saferetry._registry import registry_of
 from saferetry.errors import ConfigurationError, SafeRetryError
 from saferetry.testing import AsyncMockClient, MockClient, drain, feed, feed_async, make_message
 from tests.consumer.dead_letters import open_queue
@@ -573,10 +580,12 @@ def test_a_redrive_stops_at_an_outage_of_the_serializer(shop, registry):
 # A registry that hangs
 
 
-@pytest.mark.parametrize("place", ["decoder", "async handler"])
-async def test_a_registry_that_hangs_is_named_and_no_skip_is_advised(shop, registry, caplog, place):
+HANG_SETTINGS = {"shutdown_timeout": 0.1, "max.poll.interval.ms": 2_000}
+
+
+@pytest.mark.parametrize("place", ["decoder", "async decoder", "async handler"])
+async def test_a_registry_that_hangs_is_named(shop, registry, caplog, place):
     shop.kafka.produce(shop.name, serializer_for("avro", registry.connect())(BOOK))
-    settings = {"shutdown_timeout": 0.1, "max.poll.interval.ms": 2_000}
     async with AsyncExitStack() as stack:
         if place == "decoder":
             app = shop.app()
@@ -587,13 +596,82 @@ async def test_a_registry_that_hangs_is_named_and_no_skip_is_advised(shop, regis
             await app.client.admin.command("ping")
             client = await stack.enter_async_context(registry.connect(AsyncSchemaRegistryClient))
             serialize = await AsyncAvroSerializer(client, AVRO)
+            decoder = await AsyncAvroDeserializer(client) if place == "async decoder" else None
 
-            @app.topic(shop.name)
+            @app.topic(shop.name, value=decoder)
             async def on_order(message):
                 await serialize(BOOK, CONTEXT)
 
         registry.fault = HANG
-        with pytest.raises(SafeRetryError, match="The schema registry does not answer") as stop:
-            await asyncio.to_thread(shop.run, app, **settings)
-    assert "skip" not in str(stop.value)
-    assert "is not ready: the schema registry does not answer" in caplog.text
+        with pytest.raises(SafeRetryError, match="for longer than") as stop:
+            await asyncio.to_thread(shop.run, app, **HANG_SETTINGS)
+    if place == "async handler":
+        assert "and the schema registry, because the handler may be waiting" in str(stop.value)
+    else:
+        assert "The schema registry does not answer" in str(stop.value)
+        assert "skip" not in str(stop.value)
+        assert "is not ready: the schema registry does not answer" in caplog.text
+
+
+def test_only_the_call_for_one_message_counts_as_the_decoders_time(driven_clock):
+    seen = []
+
+    def decode(payload):
+        clock.sleep(4)
+        seen.append(executor.seconds_decoding)
+
+    app = mock_app()
+    app.topic("orders", value=decode, batch=True, transaction=False)(
+        lambda messages: seen.append(executor.seconds_decoding)
+    )
+    executor = BatchExecutor("shop", registry_of(app).topics[0], app.client, run)
+    messages = [make_message(b"{}", offset=offset) for offset in range(3)]
+    executor.execute(executor.handler_batch(messages), store=None)
+    assert seen == pytest.approx([4, 4, 4, 0])
+
+
+# The client's private names
+
+
+def without_schema_id(self, identifier, subject_name=None): ...
+
+
+without_schema_id.__module__ = SchemaRegistryClient.__module__
+
+
+@pytest.mark.parametrize(
+    ("path", "replacement", "missing"),
+    [
+        ("_sync.schema_registry_client._RestClient.send_request", None, "send_request"),
+        ("_async.serde.AsyncBaseSerde._get_reader_schema", None, "_get_reader_schema"),
+        (
+            "_sync.schema_registry_client.SchemaRegistryClient.get_schema",
+            without_schema_id,
+            "get_schema.schema_id",
+        ),
+    ],
+)
+def test_a_client_that_lacks_a_name_is_refused_at_the_start(
+    shop, monkeypatch, path, replacement, missing
+):
+    if replacement is None:
+        monkeypatch.delattr(f"confluent_kafka.schema_registry.{path}")
+    else:
+        monkeypatch.setattr(f"confluent_kafka.schema_registry.{path}", replacement)
+    app = shop.app()
+    shop.add_insert_handler(app)
+    shop.produce(["book"])
+    with pytest.raises(ConfigurationError, match=f"lacks .*{missing}, .*upgrade saferetry"):
+        shop.consume(app)
+    assert shop.effects == []
+
+    monkeypatch.delitem(sys.modules, "confluent_kafka.schema_registry")
+    check_registry_client()  # a program without a registry is not concerned
+
+
+@pytest.mark.parametrize(
+    "patch", [lambda *args, **kwargs: None, mock.Mock()], ids=["wrapper", "mock"]
+)
+def test_a_patched_client_is_not_refused(monkeypatch, patch):
+    monkeypatch.setattr(SchemaRegistryClient, "get_schema", patch)
+    assert check_registry_client() is None
