@@ -78,6 +78,8 @@ REJECTED = [
     ({"_id": 1}, TAKE),
     ({"bins.sku": {"$ne": "none"}}, TAKE),
     ({"bins": {"$size": 3}}, TAKE),
+    ({"marks": {"$size": 1}}, {"$set": {"marks.$": 0}}),
+    ({"bins": {"$type": "array"}}, TAKE),
     ({"bins.1.sku": "b"}, TAKE),
     ({"marks": [6]}, {"$set": {"marks.$": 0}}),
     ({"_id": 3, "bins.sku": "b"}, TAKE),
