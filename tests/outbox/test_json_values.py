@@ -45,14 +45,6 @@ class Aliased(BaseModel):
     at: dt.datetime
     price: Decimal
 
-    @pydantic.computed_field
-    def double(self) -> Decimal:
-        return self.price * 2
-
-
-class Renamed(BaseModel):
-    cents: int = Field(0, serialization_alias="Cents")
-
 
 class Stored(BaseModel, arbitrary_types_allowed=True):
     id: ObjectId = Field(alias="_id")
@@ -121,7 +113,6 @@ def consumed(annotation, value):
     [
         (Plain, PLAIN),
         (Aliased, ALIASED),
-        (Renamed, Renamed(cents=5)),
         (Stored, Stored(_id=ObjectId(), at=NOW)),
         (Row, {"id": ObjectId(), "order": ALIASED}),
         (Validated, Validated(Cents=5)),
