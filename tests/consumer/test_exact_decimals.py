@@ -132,6 +132,12 @@ def test_a_limit_is_not_met_by_rounding():
     assert isinstance(consume(list[limited], f"[{LARGE}]"), pydantic.ValidationError)
 
 
+def test_a_float_printed_with_17_digits_still_fits_a_type_that_rules_them_out():
+    cents = Annotated[Decimal, Field(decimal_places=2)]
+    assert consume(list[cents], "[19.989999999999998]") == [Decimal("19.99")]
+    assert "19.9900000000000001" in str(consume(list[cents], "[19.9900000000000001]"))
+
+
 def test_the_message_fails_if_the_digits_would_change_another_field():
     annotation = tuple[Decimal, dt.date | dt.datetime]
     error = consume(annotation, f'[{LARGE}, "2024-02-29T00:00:00"]')
