@@ -55,23 +55,31 @@ async def test_rows_that_are_passed_singly_get_that_advice_before_any_other(serv
         await done(store([item(0, "b")]))
 
 
-async def test_uncompared_rows_that_differ_cause_one_warning_without_their_data(service, caplog):
-    store = sink(service, same=())
-    for offset in (0, 1):
-        await done(store([item(offset, f"secret {row}") for row in range(3)]))
+async def test_uncompared_rows_that_differ_are_refused_without_their_data(service):
+    with pytest.raises(KeyReusedError, match=f"orders/0/0.*{ONE_OBJECT}") as raised:
+        await done(sink(service, same=())([item(0, f"secret {row}") for row in range(3)]))
+    assert "secret" not in str(raised.value)
+    assert service.runs == 0
 
-    assert service.stored("offset", "c") == [0, 1]
+
+@pytest.mark.parametrize("options", [{}, {"same": ()}])
+async def test_rows_that_cannot_be_compared_are_refused_too(service, options):
+    with pytest.raises(KeyReusedError, match=f"may differ.*{ONE_OBJECT}"):
+        await done(sink(service, **options)([item(0, Opaque()), item(0, Opaque())]))
+    assert service.runs == 0
+
+
+@pytest.mark.parametrize("options", [{}, {"same": ()}])
+async def test_a_poll_that_goes_back_causes_only_one_warning(service, caplog, options):
+    store = sink(service, **options)
+    for start in (0, 3):
+        await done(store([item(start + offset, Opaque()) for offset in (0, 1, 0, 1, 2)]))
+
+    assert service.stored("offset", "c") == [0, 1, 2, 3, 4, 5]
     (warning,) = caplog.messages
     assert "orders/0/0" in warning
     assert ONE_OBJECT in warning
     assert "secret" not in warning
-
-
-@pytest.mark.parametrize("options", [{}, {"same": ()}])
-async def test_rows_that_cannot_be_compared_cause_the_warning_too(service, caplog, options):
-    await done(sink(service, **options)([item(0, Opaque()), item(0, Opaque())]))
-    assert service.stored("offset", "c") == [0]
-    assert caplog.text.count(ONE_OBJECT) == 1
 
 
 async def test_a_message_that_was_polled_twice_causes_no_warning(service, caplog):
