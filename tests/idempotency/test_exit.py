@@ -1,6 +1,8 @@
-"""`sys.exit` in a handler rolls its writes back, which only saferetry's warning shows."""
+"""`sys.exit` in a handler rolls its writes back, which its status and a warning show."""
 
+import signal
 import sys
+from functools import partial
 
 import pytest
 from pymongo.monitoring import CommandListener
@@ -22,10 +24,54 @@ async def test_an_exit_warns_if_it_loses_writes(api, mongod, database_name, capl
         await done(prices.insert_one({"month": month}) if writes else prices.find_one())
         sys.exit(0)
 
-    with pytest.raises(SystemExit):
+    with pytest.raises(SystemExit) as raised:
         await done(import_prices("2027-01"))
+    assert raised.value.code == int(writes)
     assert await done(prices.count_documents({})) == 0
     assert caplog.text.count(WARNING) == int(writes)
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize(("given", "status"), [(None, 1), (0, 1), (3, 3), ("no file", "no file")])
+async def test_an_exit_that_loses_writes_is_a_failure(service, is_nested, given, status):
+    @service.once()
+    async def save(key):
+        await service.insert(key)
+        sys.exit(given)
+
+    @service.once()
+    async def run(key):
+        await done(save(key))
+
+    with pytest.raises(SystemExit) as raised:
+        await done((run if is_nested else save)("k"))
+    assert (raised.value.code, service.stored()) == (status, [])
+
+
+def stop(number, frame):
+    del number, frame
+    sys.exit(0)
+
+
+def stop_once(number, _frame):
+    signal.signal(number, signal.SIG_IGN)
+    sys.exit(0)
+
+
+@pytest.mark.parametrize("on_signal", [stop, stop_once, partial(lambda *_: sys.exit(0), "loop")])
+async def test_a_shutdown_by_a_signal_keeps_its_status(service, on_signal):
+    @service.once()
+    async def save(key):
+        await service.insert(key)
+        signal.raise_signal(signal.SIGUSR1)
+
+    previous = signal.signal(signal.SIGUSR1, on_signal)
+    try:
+        with pytest.raises(SystemExit) as raised:
+            await done(save("k"))
+    finally:
+        signal.signal(signal.SIGUSR1, previous)
+    assert (raised.value.code, service.stored()) == (0, [])
 
 
 class ExitAtCommit(CommandListener):

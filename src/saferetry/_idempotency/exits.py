@@ -1,0 +1,27 @@
+"""Keeps `sys.exit` in a handler from reporting success for writes that are rolled back."""
+
+from __future__ import annotations
+
+import inspect
+import signal
+import traceback
+from types import FrameType
+
+
+def report_failure(exit_: SystemExit) -> None:
+    """Change the status 0 to 1, unless the exit is a shutdown that a signal has asked for."""
+    frames = (frame for frame, _ in traceback.walk_tb(exit_.__traceback__))
+    if exit_.code in (None, 0) and not any(map(_is_signal_handler, frames)):
+        exit_.code = 1
+
+
+def _is_signal_handler(frame: FrameType) -> bool:
+    handlers = map(signal.getsignal, signal.valid_signals())
+    if any(getattr(each, "__code__", None) is frame.f_code for each in handlers):
+        return True
+    # It may be a `partial`, or have uninstalled itself. Python passes it the interrupted frame.
+    names, rest, _, values = inspect.getargvalues(frame)
+    arguments = list(map(values.get, names))
+    if rest is not None and type(values.get(rest)) is tuple:
+        arguments += values[rest]
+    return frame.f_back is not None and any(each is frame.f_back for each in arguments)
