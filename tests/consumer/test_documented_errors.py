@@ -69,6 +69,7 @@ ONCE = {
     "Your own exception": [OWN],
     "An exception listed in `retry_on`": [LISTED],
     "An error about the data": [DUPLICATE],
+    "[A missing index]": [MISSING_INDEX],
     "What [the server forbids": [CAPPED, SERIES, LISTING],
     "What saferetry refuses": [COMMAND],
     "A transient error": [rejected(NO_PRIMARY)],
@@ -77,14 +78,17 @@ ONCE = {
 TOPIC = {
     "A transient error": [rejected(NO_PRIMARY)],
     "An exception listed in `retry_on`": [LISTED],
-    "An error that needs an operator": [*map(rejected, [DISK_FULL, UNAUTHORIZED, UNSUPPORTED])],
+    "An error that needs an operator": [
+        *map(rejected, [DISK_FULL, UNAUTHORIZED, UNSUPPORTED]),
+        MISSING_INDEX,
+    ],
     "Such an error from another cluster": [
         raising(OperationFailure("as another cluster's client raises it", UNAUTHORIZED)),
         Case(delete_outside, code=DISK_FULL),
     ],
     "What saferetry refuses": [COMMAND],
     "What [the server forbids": [CAPPED],
-    "[A missing index]": [MISSING_INDEX],
+    "[Your own time limit]": [raising(TimeoutError())],
     "Any other exception": [OWN, DUPLICATE],
 }
 # By what happens beside a healthy partition, and what happens to the worker's only one.
