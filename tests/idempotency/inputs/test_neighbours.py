@@ -257,10 +257,10 @@ def test_a_view_reads_its_request_again(app, client):
     assert uploads == [SMALL, SMALL]
 
 
-def test_another_thread_goes_on_reading_an_upload_undisturbed(run_twice):
+def test_an_upload_that_another_thread_reads_is_not_moved(run_twice):
     chunks = []
 
-    def let_it_read(_):
+    def let_it_read():
         thread = threading.Thread(
             target=Context().run, args=[lambda: chunks.append(file.read(100))]
         )
@@ -269,8 +269,9 @@ def test_another_thread_goes_on_reading_an_upload_undisturbed(run_twice):
 
     with FLASK_APP.request_context(environ_of(SMALL, as_form=True)):
         file = flask.request.files["file"]
-        let_it_read(None)
-        run_twice(None, let_it_read)
+        let_it_read()
+        with pytest.raises(TransactionUsageError):
+            run_twice(None, lambda _: len(chunks) == 1 and let_it_read())
         chunks.append(file.read())
 
     assert b"".join(chunks) == SMALL
