@@ -3,12 +3,16 @@
 import gc
 import logging
 import weakref
+from functools import wraps
 from types import SimpleNamespace
 
 import pytest
 from django.utils.functional import SimpleLazyObject
 
-from saferetry.testing import make_message
+from saferetry import App
+from saferetry.errors import KeyReusedError
+from saferetry.testing import MockClient, make_message
+from tests.support import random_name
 from tests.support.driving import done
 from tests.support.manual import BLOCK, ROOT
 from tests.support.service import sync_only
@@ -48,6 +52,96 @@ async def test_a_second_object_with_another_collection_warns_once(service, sink,
         await done(sink(service.db.rows).handle(pack(message(offset))))
         await done(sink(service.db.audit).handle(pack(message(offset))))
     assert len(warnings(caplog)) == 1
+
+
+@pytest.mark.parametrize("pack", [lambda each: each, lambda each: [each]], ids=["message", "poll"])
+async def test_a_second_object_is_refused_while_the_first_is_in_use(service, sink, pack):
+    rows, audit = sink(service.db.rows), sink(service.db.audit)
+    await done(rows.handle(pack(message(0))))
+    with pytest.raises(KeyReusedError, match="another collection"):
+        await done(audit.handle(pack(message(0))))
+    await done(rows.handle(pack(message(0))))
+    assert service.runs == 1
+
+
+async def test_the_object_that_loses_a_race_is_refused(service):
+    class Sink:
+        def __init__(self, collection):
+            self.collection = collection
+
+        @service.once(None)
+        async def handle(self, delivery):
+            await service.wait_until(lambda: service.runs >= 2)
+            await done(self.collection.insert_one({}))
+
+    sinks = [Sink(service.db.rows), Sink(service.db.audit)]
+
+    async def deliver(number):
+        try:
+            await done(sinks[number].handle(message(0)))
+        except KeyReusedError:
+            return 0
+        return 1
+
+    stored = await service.api.run_concurrently(deliver, 2)
+    assert stored == [len(service.stored(collection=name)) for name in ("rows", "audit")]
+    assert sum(stored) == 1
+
+
+def test_a_second_subclass_that_shares_the_keys_is_refused():
+    def traced(function):
+        return wraps(function)(lambda *args: function(*args))  # noqa: PLW0108
+
+    class Sink:
+        @traced
+        @App(random_name("app"), MockClient()).once(key="order", same=())
+        def handle(self, order):
+            return type(self).__name__
+
+    rows, audit = (type(name, (Sink,), {})() for name in ("Rows", "Audit"))
+    assert rows.handle(7) == type("Rows", (Sink,), {})().handle(7) == "Rows"
+    with pytest.raises(KeyReusedError, match="another class"):
+        audit.handle(7)
+
+
+async def test_the_workers_of_a_pool_share_keys_whatever_they_open_later(service, sink):
+    first, second = sink(service.db.rows), sink(service.db.rows)
+    await done(first.handle(message(0)))
+    first.errors = service.db.errors
+    first.latest, second.latest = service.db.january, service.db.february
+    await done(second.handle(message(0)))
+    assert service.runs == 1
+
+
+async def test_an_object_that_has_failed_may_leave_the_work_to_another(service):
+    class Sink:
+        def __init__(self, collection):
+            self.collection = collection
+
+        @service.once(None)
+        async def handle(self, delivery):
+            if self is primary:
+                raise LookupError
+            await done(self.collection.insert_one({}))
+
+    primary, backup = Sink(service.db.rows), Sink(service.db.spare)
+    with pytest.raises(LookupError):
+        await done(primary.handle(message(0)))
+    for each in (backup, primary, backup):
+        await done(each.handle(message(0)))
+    assert service.runs == 2
+
+
+async def test_the_object_of_an_earlier_request_does_not_count(service, sink):
+    gc.disable()
+    try:
+        for month in ("january", "february"):
+            view = sink(service.db[month])
+            view.cycle = view
+            await done(view.handle(message(0)))
+    finally:
+        gc.enable()
+    assert service.runs == 1
 
 
 async def test_a_second_consumer_warns_when_it_catches_up(sink, caplog):
