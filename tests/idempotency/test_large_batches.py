@@ -1,7 +1,7 @@
 """A poll that does not fit into the server's cache is divided, or its error says what to do."""
 
 import pytest
-from pymongo.errors import PyMongoError
+from pymongo.errors import OperationFailure, PyMongoError
 
 from saferetry.testing import make_message
 from tests.support import fail_command
@@ -77,3 +77,28 @@ async def test_conflict_blames_no_message_but_names_a_large_batch(
     assert "very large batch" in "".join(raised.value.__notes__)
     assert set(lengths) == {4}
     assert not failures
+
+
+async def test_a_conflict_that_is_a_full_cache_is_called_too_large(service, driven_clock):
+    """This is what MongoDB 8.0 replies if a collection's first write finds the cache full."""
+    text = (
+        "Caused by :: Rollback ocurred while performing initial write to 'shop.c'. Reason: "
+        "'transaction rolled back because of cache overflow' :: Please retry your operation"
+    )
+
+    def overflow(*_arguments):
+        raise OperationFailure(text, WRITE_CONFLICT, {"code": WRITE_CONFLICT, "errmsg": text})
+
+    @service.once()
+    async def load(key):
+        await service.insert(key)
+
+    service.connect(handler_retry_ms=20)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("saferetry._idempotency.store.RecordStore.save", overflow)
+        with pytest.raises(OperationFailure) as raised:
+            await done(load("k"))
+    (note,) = raised.value.__notes__
+    assert "too large for one transaction" in note
+    assert "can be repeated" not in note
+    assert service.stored() == []
