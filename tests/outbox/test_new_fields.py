@@ -73,7 +73,7 @@ class Decorated(BaseModel):
         return {**serialize(self), "version": 2}
 
 
-@dataclass
+@dataclass(frozen=True)
 class Line:
     cents: int
 
@@ -97,7 +97,7 @@ class LenientTotals(TypedDict):
     net: Decimal
 
 
-NewLine = make_dataclass("NewLine", [("cents", int), ("currency", str)])
+NewLine = make_dataclass("NewLine", [("cents", int), ("currency", str)], frozen=True)
 YEN = NewRefund(cents=5, currency="JPY")
 TAXED = {"net": Decimal(1), "tax": Decimal(2)}
 
@@ -134,6 +134,7 @@ def run_with(client, annotation):
         (Refund, NewRefund, YEN),
         (Renamed, NewRefund, YEN),
         (Line, NewLine, NewLine(5, "JPY")),
+        (set[Line], set[NewLine], {NewLine(5, "JPY"), NewLine(6, "EUR")}),
         (Totals, NewTotals, TAXED),
         (list[Refund], list[NewRefund], [NewRefund(cents=1), YEN]),
         (deque[Refund], deque[NewRefund], deque([YEN])),
@@ -165,6 +166,7 @@ def test_a_call_waits_for_a_worker_that_has_its_field(old, new, value):
             NewOuter(item=NewLine(5, "JPY")),
             Outer(item=Line(5)),
         ),
+        (set[Line], set[Line], {Line(5), Line(6)}, {Line(5), Line(6)}),
         (Open, NewRefund, YEN, Open(cents=5, currency="JPY")),
         (Renamed, Refund, Refund(cents=5), Renamed(amount=5)),
         (Merged, NewRefund, YEN, Merged(text="5 JPY")),
