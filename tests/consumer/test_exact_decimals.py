@@ -138,8 +138,34 @@ def test_a_float_printed_with_17_digits_still_fits_a_type_that_rules_them_out():
     assert "19.9900000000000001" in str(consume(list[cents], "[19.9900000000000001]"))
 
 
+@pytest.mark.parametrize("notation", [".16g", ".17f", ".18e", ".20g"])
+def test_so_does_a_float_printed_with_another_precision(notation):
+    cents = Annotated[Decimal, Field(decimal_places=2)]
+    assert consume(list[cents], f"[{9.95:{notation}}]") == [Decimal("9.95")]
+
+
+@pytest.mark.parametrize(
+    ("union", "text"),
+    [
+        (dt.date | dt.datetime, '"2024-02-29T00:00:00"'),
+        (dt.datetime | str, '"2024-02-29T12:00:00Z"'),
+        (Decimal | str, '"1.5"'),
+    ],
+)
+def test_a_union_beside_a_long_number_is_read_as_from_json(union, text):
+    payload = f'[{{"amount": {LARGE}}}, {text}, {LARGE}]'
+    assert consume(tuple[Payment, union, Any], payload) == (
+        Payment(amount=Decimal(LARGE)),
+        pydantic.TypeAdapter(union).validate_json(text),
+        float(LARGE),
+    )
+
+
 def test_the_message_fails_if_the_digits_would_change_another_field():
-    annotation = tuple[Decimal, dt.date | dt.datetime]
+    def from_german(given):
+        return given.replace(".", "").replace(",", ".") if isinstance(given, str) else given
+
+    annotation = tuple[Annotated[Decimal, BeforeValidator(from_german)], dt.date | dt.datetime]
     error = consume(annotation, f'[{LARGE}, "2024-02-29T00:00:00"]')
     assert "send it as a string" in str(error)
 
