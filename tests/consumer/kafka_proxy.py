@@ -92,6 +92,7 @@ class KafkaProxy(_BrokerProxy):
         fetch_errors: The error code with which each partition's fetches are answered.
         join_error: The one with which a consumer's request to join its group is answered.
         garbles_records: Whether fetched records get a format that no client knows.
+        damages_records: Whether a bit changes at the end of the fetched records.
         answered_fetches: How many of each partition's fetches it has passed on unchanged.
         offset_lookups: How many requests for a log's offsets it has passed on.
     """
@@ -101,6 +102,7 @@ class KafkaProxy(_BrokerProxy):
         self.fetch_errors = {}
         self.join_error = 0
         self.garbles_records = False
+        self.damages_records = False
         self.answered_fetches = Counter()
         self.offset_lookups = 0
 
@@ -122,6 +124,8 @@ class KafkaProxy(_BrokerProxy):
                 struct.pack_into(">hqqq", response, error_at, errors[partition], -1, -1, -1)
             elif records and self.garbles_records:
                 response[records[_MAGIC_BYTE]] = 99
+            elif records and self.damages_records:
+                response[records[-2]] ^= 8
             else:
                 self.answered_fetches[partition] += 1
 

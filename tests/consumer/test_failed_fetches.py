@@ -164,6 +164,17 @@ def test_a_message_that_librdkafka_would_skip_ends_the_worker(worker):
     assert not worker.shop.stored_offsets
 
 
+def test_a_batch_that_is_damaged_on_its_way_is_fetched_again(worker, caplog):
+    with worker.running():
+        worker.process(["1004"])
+        worker.proxy.damages_records = True
+        worker.shop.produce(["1005"])
+        worker.wait_until(lambda: "after _BAD_MSG" in caplog.text or worker.shop.effects[1:])
+        worker.proxy.damages_records = False
+        worker.process(["1006"])
+    assert worker.shop.effects == ["1004", "1005", "1006"]
+
+
 def fail_for(seconds, code, failures, clock):
     for _ in range(seconds):
         clock.advance(1)

@@ -17,6 +17,7 @@ BASE = {**SERVERS, "group.id": "shop"}
 
 DEFAULTS = {
     "group_consumer": {
+        "check.crcs": True,
         "fetch.queue.backoff.ms": 50,
         "queued.max.messages.kbytes": 2048,
         "queued.min.messages": 2000,
@@ -28,12 +29,13 @@ DEFAULTS = {
         "compression.type": "gzip",
     },
     "dead_letter_reader": {
+        "check.crcs": True,
         "fetch.queue.backoff.ms": 50,
         "queued.max.messages.kbytes": 2048,
         "queued.min.messages": 2000,
     },
     "relay_producer": {"log_level": 2},
-    "receipt_reader": {"log_level": 2},
+    "receipt_reader": {"log_level": 2, "check.crcs": True},
 }
 OVERRIDES = {
     "group_consumer": {

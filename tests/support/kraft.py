@@ -51,6 +51,7 @@ class KraftNode:
         id: Its `node.id`.
         address: Its plaintext listener as "host:port".
         controller_address: Its controller listener as "host:port".
+        data: The folder of its logs, once it has been formatted.
     """
 
     def __init__(self, node_id: int, version: str, *, is_controller: bool = True) -> None:
@@ -65,13 +66,14 @@ class KraftNode:
         """Write the configuration and empty storage. `listeners` adds to the node's own."""
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir()
+        self.data = folder / "data"
         listeners, roles = f"PLAINTEXT://{self.address}", "broker"
         if self.is_controller:
             listeners += f",CONTROLLER://{self.controller_address}"
             roles += ",controller"
         if "listeners" in properties:
             listeners += f",{properties['listeners']}"
-        own = {"node.id": self.id, "log.dirs": folder / "data", "listeners": listeners}
+        own = {"node.id": self.id, "log.dirs": self.data, "listeners": listeners}
         own["process.roles"] = roles
         file = folder / "server.properties"
         file.write_text(
