@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
-from confluent_kafka import KafkaError
+from confluent_kafka import OFFSET_INVALID, KafkaError
 
 from saferetry._consumer.polling.failed_fetches import FailedFetches
 from saferetry.errors import SafeRetryError
@@ -100,6 +100,22 @@ def test_a_listed_error_that_lasts_makes_the_worker_unready_until_it_passes(work
         worker.fail_fetches(LISTED, seconds=80)
         worker.wait_until(lambda: worker.app.status().problems == (problem,))
         assert worker.app.status().live
+        worker.answer_fetches()  # they bring no message
+        worker.wait_until(worker.app.status)
+        worker.process(["after"])
+    assert worker.shop.effects == ["before", "after"]
+
+
+def test_an_error_that_librdkafka_does_not_report_makes_the_worker_unready(worker, monkeypatch):
+    monkeypatch.setattr("saferetry._consumer.polling.consumer._COMMIT_INTERVAL", 0)
+    monkeypatch.setattr(f"{MODULE}._GRACE", 0.2)
+    with worker.running():
+        worker.process(["before"])
+        worker.proxy.fetch_errors[0] = KafkaError.KAFKA_STORAGE_ERROR
+        worker.wait_until(lambda: "cannot be fetched" in str(worker.app.status().problems))
+        (problem,) = worker.app.status().problems
+        assert problem.startswith(f"{worker.shop.name}/0 ")
+        assert "KAFKA_STORAGE_ERROR" in problem
         worker.answer_fetches()  # they bring no message
         worker.wait_until(worker.app.status)
         worker.process(["after"])
@@ -204,6 +220,33 @@ def test_the_time_in_which_a_partition_does_not_fetch_is_no_failure(driven_clock
     assert not failures.is_lasting
     fail_for(1, UNLISTED, failures, driven_clock)
     assert (failures.is_lasting, failures.is_hopeless) == (False, False)
+
+
+@pytest.mark.parametrize(
+    ("ends", "is_fetching", "is_lasting"),
+    [
+        pytest.param([-1] * 17, True, True, id="every fetch fails"),
+        pytest.param([-1] * 14, True, False, id="not yet"),
+        pytest.param(([-1] * 10 + [7]) * 5 + [-1], True, False, id="brief errors"),
+        pytest.param([-1] * 17, False, False, id="suspended after an error"),
+        pytest.param([OFFSET_INVALID] * 17, True, False, id="no answer yet"),
+    ],
+)
+def test_unreported_errors_count_after_15_seconds(driven_clock, ends, is_fetching, is_lasting):
+    failures = FailedFetches()
+    for end in ends:
+        driven_clock.advance(1)
+        failures.note_end_of_log(end, is_fetching=is_fetching)
+    assert failures.is_lasting == is_lasting
+
+
+@pytest.mark.parametrize("end", [-1, 7], ids=["broker's error", "damaged batch"])
+def test_the_end_of_the_log_does_not_interrupt_reported_errors(driven_clock, end):
+    failures = FailedFetches()
+    for _ in range(62):
+        failures.note_end_of_log(end, is_fetching=True)
+        fail_for(1, UNLISTED, failures, driven_clock)
+    assert (failures.is_hopeless, failures.cause) == (True, "UNKNOWN")
 
 
 def test_a_failed_fetch_is_repeated_only_after_a_pause(driven_clock):
