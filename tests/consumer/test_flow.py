@@ -5,7 +5,7 @@ from itertools import cycle
 from types import SimpleNamespace
 
 import pytest
-from confluent_kafka import Message
+from confluent_kafka import KafkaError, Message
 
 from saferetry._consumer.offsets.store import OffsetStore
 from saferetry._consumer.polling.consumer import GroupConsumer
@@ -26,6 +26,7 @@ class Simulation:
     def __init__(self, clock, ends):
         self.downloaded = self.most_held = 0
         self.processed = [0] * len(ends)
+        self.failing = set()
         self._clock = clock
         self._ends = ends
         self._positions = {}
@@ -44,6 +45,8 @@ class Simulation:
         self._active.remove(partitions[0].partition)
 
     def get_watermark_offsets(self, partition, cached):
+        if partition.partition in self.failing:
+            return -1, -1
         return 0, self._ends[partition.partition]
 
     def run(self, messages_per_tick, until, ticks=5_000):
@@ -85,6 +88,8 @@ class Simulation:
         return Fetcher(self, partition, self._flow.pool)
 
     def _fetch(self):
+        for number in self.failing.intersection(self._active):
+            self.fetchers[number].on_failed_fetch(KafkaError(KafkaError.REQUEST_TIMED_OUT))
         number = next((n for n in self._active if self._positions[n] < self._ends[n]), None)
         if number is None:
             return
@@ -128,6 +133,21 @@ def test_partitions_of_slow_handlers_all_get_messages(simulate):
     buffers = [fetcher.partition.buffer for fetcher in simulation.fetchers]
     simulation.run(0, until=lambda: all(buffers), ticks=300)
     assert simulation.most_held <= 2 * POOL
+
+
+def test_many_failing_partitions_leave_starts_for_a_healthy_one(simulate):
+    simulation = simulate([500] * 150 + [2_000])
+    simulation.failing.update(range(150))
+    simulation.run(10, until=lambda: simulation.processed[-1] == 2_000, ticks=220)
+
+
+@pytest.mark.parametrize("number", [0, 149])
+def test_each_of_many_failing_partitions_soon_finds_that_it_has_recovered(simulate, number):
+    simulation = simulate([500] * 150)
+    simulation.failing.update(range(150))
+    simulation.run(10, until=lambda: simulation.fetchers[-1].failures.seconds > 3, ticks=200)
+    simulation.failing.remove(number)
+    simulation.run(10, until=lambda: simulation.processed[number], ticks=60)
 
 
 def test_stalled_partitions_leave_room_for_a_backlog(simulate):
