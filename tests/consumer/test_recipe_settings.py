@@ -20,6 +20,9 @@ READ_COMMITTED = 'isolation_level="read_committed"'
         ("existing-consumer.md", "confluent_loop.py", '"check.crcs": True'),
         ("frameworks.md", "faststream_app.py", READ_COMMITTED),
         ("frameworks.md", "faststream_app.py", "parser=parse"),
+        ("frameworks.md", "quix_shop.py", '"check.crcs": True'),
+        ("frameworks.md", "airflow_shop.py", '"check.crcs": True'),
+        ("frameworks.md", "airflow_shop.py", "raise KafkaException(errors[0])"),
         ("tutorial.md", "send.py", '"enable.idempotence": True'),
     ],
 )

@@ -9,8 +9,9 @@ from confluent_kafka.admin import OffsetSpec
 
 from tests.consumer.recipe_proof import GroupObserver
 from tests.suites.chaos.harness import Damage
-from tests.suites.frameworks.proof import TIMEOUT, Run, Site
+from tests.suites.frameworks.proof import ROUND, TIMEOUT, Run, Site
 from tests.support.broker import Broker
+from tests.support.kafka_log import KafkaLog
 
 PARTITIONS = 4
 ROLLED_BACK = "rolled back"
@@ -44,6 +45,21 @@ class KafkaRun(Run):
         producer.abort_transaction(TIMEOUT)
         self._unused_offsets += 2  # the message and the transaction's marker
         self.wait_for("the marker", lambda: self.length_of(self.name) == self._end())
+
+    def meet_a_damaged_batch(self) -> set[str]:
+        """Start at three batches whose second is damaged, and return the items that are stored.
+
+        The consumer must fail twice, so that its restart has not passed the batch either.
+        """
+        log = KafkaLog(self.kafka, self.name)
+        for item in ("before", "damaged", "after"):
+            log.append_batch([self._encode(item).decode()] * ROUND)
+        log.flip_bit(1)
+        self.fleet.start()
+        self.wait_for("two failures", lambda: len(self.exits) > 1)
+        assert all("failed CRC32C check" in self.log(member) for member in self.exits)
+        assert self._group.committed() <= ROUND
+        return set(self.stored())
 
     def length_of(self, topic: str) -> int:
         """Return the sum of a topic's end offsets, including any open or aborted transaction."""

@@ -57,6 +57,11 @@ def test_airflow_applies_each_message_once(site, kafka):
         assert not run.meet_all_faults()
 
 
+def test_airflow_stops_at_a_damaged_batch(site, own_kafka):
+    with AirflowRun(PROGRAM, site, own_kafka) as run:
+        assert run.meet_a_damaged_batch() <= {"before"}
+
+
 def test_automatic_commits_lose_the_messages_of_a_failed_call(site, kafka):
     with AirflowRun(edited(PROGRAM, {'"enable.auto.commit": False,': ""}), site, kafka) as run:
         run.begin_with_an_outage()

@@ -66,16 +66,17 @@ class QuixRun(KafkaRun):
     def adapt(self, program, member):
         # Kafka sorts the members by their client's id, so the oldest keeps the first partition.
         client_id = f"consumer-{len(self.exits) + len(self.fleet.members)}"
+        settings = {**self.settings, "client.id": client_id}
         options = {
             "consumer_group": self.name,
             "commit_interval": self.commit_interval,
-            "consumer_extra_config": {**self.settings, "client.id": client_id},
         }
         if EXACTLY_ONCE in program:
             options["producer_extra_config"] = {"transactional.id": member}
         replacements = {
             "localhost:9092": self.kafka.address,
             'consumer_group="shop"': f"**{options}",
+            "consumer_extra_config={": f"consumer_extra_config={{**{settings}, ",
             '"carts"': repr(self.name),
         }
         return edited(program, replacements)
@@ -90,6 +91,11 @@ class QuixRun(KafkaRun):
 def test_quix_streams_applies_each_message_once(site, kafka):
     with QuixRun(PROGRAM, site, kafka) as run:
         assert not run.meet_all_faults()
+
+
+def test_quix_streams_stops_at_a_damaged_batch(site, own_kafka):
+    with QuixRun(PROGRAM, site, own_kafka) as run:
+        assert run.meet_a_damaged_batch() <= {"before"}
 
 
 def test_plain_pymongo_doubles_rows_after_a_kill(site, kafka):
