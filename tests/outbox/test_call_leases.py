@@ -2,6 +2,7 @@
 
 import datetime as dt
 import threading
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -41,6 +42,16 @@ class SlowCall:
 
         await committing(self.service)(export)
 
+    @asynccontextmanager
+    async def running(self):
+        """Run two workers, one of which makes the call until the block ends."""
+        async with running(self.service, workers=2) as until:
+            try:
+                await until(lambda: self.attempts)
+                yield until
+            finally:
+                self.release.set()
+
     async def let_pass(self, seconds, until):
         """Age the call as if so much time had passed, and wait for two rounds of renewals."""
         earlier = {name: {"$subtract": [f"${name}", seconds * 1000]} for name in ("due", "first")}
@@ -55,16 +66,13 @@ class SlowCall:
 
 @pytest.fixture
 def slow(service, monkeypatch):
-    call = SlowCall(service, monkeypatch)
-    yield call
-    call.release.set()
+    return SlowCall(service, monkeypatch)
 
 
 @pytest.mark.both_runners
 async def test_a_call_of_75_seconds_runs_once(service, slow, caplog):
     await slow.store()
-    async with running(service, workers=2) as until:
-        await until(lambda: slow.attempts)
+    async with slow.running() as until:
         await slow.let_pass(0, until)
         assert slow.renewals() == 0
         for _ in range(3):
@@ -84,39 +92,33 @@ async def test_a_call_of_75_seconds_runs_once(service, slow, caplog):
 )
 async def test_a_call_that_hangs_is_logged_and_repeated(service, slow, caplog, options, seconds):
     await slow.store(**options)
-    async with running(service, workers=2) as until:
-        await until(lambda: slow.attempts)
+    async with slow.running() as until:
         for _ in range(seconds // 50):
             assert slow.attempts == 1
             await slow.let_pass(50, until)
+        assert LAPSE in caplog.text
         await until(lambda: slow.attempts == 2)
-        assert caplog.text.count(LAPSE) == 1
-        slow.release.set()
     assert caplog.text.count(LAPSE) == 1
 
 
 @sync_only
 async def test_a_failed_renewal_is_tried_again(service, slow, admin):
     await slow.store()
-    async with running(service, workers=2) as until:
-        await until(lambda: slow.attempts)
+    async with slow.running() as until:
         with fail_command(admin, app_name=service.app.name, commands=["update"], errorCode=13):
             await slow.let_pass(25, until)
         for seconds in (0, 50):
             await slow.let_pass(seconds, until)
         assert pending(service, attempts=1)
-        slow.release.set()
     assert slow.attempts == 1
 
 
 @sync_only
 async def test_a_lease_is_renewed_while_the_shutdown_waits_for_its_call(service, slow):
     await slow.store()
-    async with running(service) as until:
-        await until(lambda: slow.attempts)
+    async with slow.running() as until:
         service.app.stop()
         await slow.let_pass(25, until)
-        slow.release.set()
     assert slow.renewals() == 1
 
 
