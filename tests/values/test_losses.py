@@ -8,18 +8,21 @@ from decimal import Decimal
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import pytest
-from bson import Decimal128
+from bson import Binary, Decimal128
 from bson.codec_options import CodecOptions, TypeCodec, TypeRegistry
 from bson.raw_bson import RawBSONDocument
 from dateutil import tz
+from freezegun import freeze_time
 from pymongo import InsertOne, UpdateOne
 from pymongo.results import ClientBulkWriteResult, InsertOneResult
+from werkzeug.datastructures import MultiDict
 
 from saferetry import App
 from saferetry.errors import ConfigurationError
 from saferetry.testing import MockClient, drain
 from tests.support.decoders import DISTORTING_REGISTRY, decoder
 from tests.support.driving import done
+from tests.support.encryption import auto_encryption
 from tests.support.service import sync_only
 
 TOKYO = dt.datetime(2026, 3, 1, 8, 0, 0, 123456, ZoneInfo("Asia/Tokyo"))
@@ -100,6 +103,14 @@ async def test_other_classes_arrive_as_their_base(api):
 
 
 @sync_only
+async def test_a_subclass_of_dict_is_read_as_bson_reads_it(api):
+    form = MultiDict({"at": TOKYO})
+    form.setlist("tags", [])
+    copies = await pass_on(App("shop", MockClient()), api, form)
+    assert copies == [{"at": [TOKYO], "tags": []}] * 4
+
+
+@sync_only
 async def test_a_value_that_loses_nothing_gets_no_further_field(service):
     send = service.app.after_commit(lambda value: None)
 
@@ -123,15 +134,33 @@ async def test_a_value_that_loses_nothing_gets_no_further_field(service):
             {"type_registry": TypeRegistry([decoder(dt.datetime, dt.datetime.isoformat)])},
             ("paid", {"at": "2026-02-28T23:00:00.123000"}),
         ),
+        (
+            {"type_registry": TypeRegistry([decoder(Binary, Binary.as_uuid)])},
+            ("paid", {"at": TOKYO}),
+        ),
         ({"document_class": OrderedDict}, ("paid", OrderedDict(at=TOKYO))),
     ],
-    ids=["text", "times", "document_class"],
+    ids=["text", "times", "binary data", "document_class"],
 )
 async def test_the_clients_decoders_still_apply(service, options, expected):
     service.client_options.update(options)
     service.connect()
     copies = await pass_on(service.app, service.api, ("paid", {"at": TOKYO}))
     assert list(map(repr, copies)) == [repr(expected)] * 4
+
+
+@sync_only
+async def test_a_frozen_time_keeps_its_zone(api):
+    app = App("shop", MockClient())
+    with freeze_time(TOKYO, real_asyncio=True):
+        copies = await pass_on(app, api, dt.datetime.now(TOKYO.tzinfo))
+    assert [copy.isoformat() for copy in copies] == [TOKYO.isoformat()] * 4
+
+
+async def test_values_pass_through_automatic_decryption(service):
+    service.client_options["auto_encryption_opts"] = auto_encryption(service.db.name)
+    service.connect()
+    assert await pass_on(service.app, service.api, (TOKYO, "paid")) == [(TOKYO, "paid")] * 4
 
 
 @sync_only
