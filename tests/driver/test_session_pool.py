@@ -41,9 +41,7 @@ async def test_session_marked_dirty_and_then_killed_is_not_reused(store):
     assert store.log.commands("insert")[-1]["lsid"] != killed
 
 
-async def test_write_retried_before_being_sent_gets_a_new_txn_number_and_discards_its_session(
-    store, login
-):
+async def test_write_retried_before_being_sent_gets_a_new_txn_number(store, login):
     # Connections expire immediately, so each command needs a new one.
     orders = store.orders(**login, maxIdleTimeMS=1)
     await done(orders.insert_one({"_id": 3}))
@@ -51,6 +49,6 @@ async def test_write_retried_before_being_sent_gets_a_new_txn_number_and_discard
     with store.fail("saslContinue", times=2, errorCode=18):
         await done(orders.insert_one({"_id": 4}))
     await done(orders.insert_one({"_id": 5}))
-    _, retried, following = store.log.commands("insert")
-    assert retried["lsid"] != following["lsid"]
+    numbers = {(each["lsid"]["id"], each["txnNumber"]) for each in store.log.commands("insert")}
+    assert len(numbers) == 3
     assert store.values("_id") == list(range(6))

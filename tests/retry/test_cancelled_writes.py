@@ -11,8 +11,8 @@ from tests.support.failpoints import hold_updates
 
 pytestmark = pytest.mark.both_runners
 
+ORDER = {"_id": 1}
 PAY = {"$set": {"state": "paid"}}
-CANCEL = {"$set": {"state": "cancelled"}}
 
 
 @pytest.mark.parametrize("is_resend", [False, True], ids=["first send", "resend"])
@@ -21,10 +21,11 @@ async def test_next_write_runs_after_the_cancelled_one(store, is_resend):
         return {(each.command, each.is_executing) for each in running(store.admin, store.app_name)}
 
     def is_held():
-        return store.log.sends("update") == 1 + is_resend and ("update", True) in operations()
+        # Once the server has begun an update, it lists the statement in place of the command.
+        return store.log.sends("update") == 1 + is_resend and ("q", True) in operations()
 
     def next_write_has_ended_or_waits():
-        return "cancelled" in store.values("state") or ("findAndModify", False) in operations()
+        return not store.direct.find_one(ORDER) or ("delete", False) in operations()
 
     def interrupt_and_release(release):
         try:
@@ -43,8 +44,8 @@ async def test_next_write_runs_after_the_cancelled_one(store, is_resend):
         ThreadPoolExecutor(1) as pool,
     ):
         helper = pool.submit(interrupt_and_release, release)
-        await store.run_until_interrupted(lambda: orders.update_one({"_id": 1}, PAY))
-        await done(orders.find_one_and_update({"_id": 1}, CANCEL))  # which is not held
+        await store.run_until_interrupted(lambda: orders.update_one(ORDER, PAY, upsert=True))
+        await done(orders.delete_one(ORDER))  # unlike an update, it is not held
         helper.result()
     wait_until_idle(store.admin, store.app_name)
-    assert store.values("state")[1] == "cancelled"
+    assert store.direct.find_one(ORDER) is None

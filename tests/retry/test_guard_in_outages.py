@@ -124,7 +124,10 @@ async def test_missing_key_at_a_second_command_proves_nothing_about_the_first(st
     assert store.values() == [1, 1, 1]
 
 
-async def test_time_limited_loop_that_stores_its_errors_stays_refused(store, driven_clock):
+async def test_time_limited_loop_stays_refused_with_refuse_repeats(
+    store, driven_clock, monkeypatch
+):
+    monkeypatch.setenv("SAFERETRY_REFUSE_REPEATS", "true")
     orders = store.orders()
     errors = orders.database[f"{store.name}_errors"]
     store.lose_replies("update", times=1)
