@@ -20,9 +20,10 @@ Exact data is not enough: a call that raises a server's error with budget left i
 later delivery or the handler's own loop succeeds. So is a worker that ends without being killed.
 Only these limits of the manual excuse an error, and the summary counts them: a spent budget, load
 shedding, an unsafe resend that is declined, a read that times out twice, the application's own
-`maxTimeMS`, `update_many`, a command, and a client's first login. An excused case must still match
-the reference run. Cursors and `delete_many` occur only in handlers, where they need no excuse, and
-the user's own transactions do not occur. The client of `asking` has no budget, so it may raise.
+`maxTimeMS`, an `update_many` that names no `_id`, a command, and a client's first login. An excused
+case must still match the reference run. Cursors and `delete_many` occur only in handlers, where
+they need no excuse, and the user's own transactions do not occur. The client of `asking` has no
+budget, so it may raise.
 
     plans        draws the cases
     handlers     the application code under test, with `random_operations`

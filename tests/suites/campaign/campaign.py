@@ -131,6 +131,7 @@ class Campaign:
             variant=Variant.SAFERETRY,
             uri=self.deployment.uri,
             has_failovers=self._has_restarts or bool(self.deployment.disruptions),
+            is_sharded=self._is_sharded,
             other_cluster_uri=self._other_cluster.uri,
             folder=str(self._folder),
             start=start,

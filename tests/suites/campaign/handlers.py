@@ -128,6 +128,7 @@ class Shop:
     # Reports the error of a call that began at a monotonic time, with its excuse if it has one.
     report_error: Callable[[BaseException, float, Excuse | None], None]
     under_faults: bool  # false in the reference run, which omits deliberate timeouts and errors
+    is_sharded: bool
 
     def __getattr__(self, name: str) -> Any:
         return self.database[name]
@@ -448,6 +449,17 @@ class Shop:
     async def asks_what_has_happened(self, case: int, lines: list[str]) -> None:
         if self.asker:
             await self.asker.write(case)
+
+    @register()
+    async def updates_many_by_id(self, case: int, lines: list[str]) -> Any:
+        """Count as an ODM does. Through mongos, the client resends only `update_one`."""
+        update = self.orders.update_one if self.is_sharded else self.orders.update_many
+        query = {"_id": f"counter {case}", "case": case}
+        counts = []
+        for line in [*lines, case]:
+            change = {"$inc": {"times": 1}, "$push": {"lines": line}}
+            counts.append((await resolve(update(query, change, upsert=True))).modified_count)
+        return counts
 
 
 async def book(shop: Shop, case: int, line: str) -> str:

@@ -39,6 +39,7 @@ class Job:
         variant: The value of a `Variant`.
         uri: The deployment under test.
         has_failovers: Whether it can lose writes that were acknowledged with `w=1`.
+        is_sharded: Whether it is a sharded cluster.
         other_cluster_uri: An unrelated deployment.
         folder: Holds the logs and the fault requests for the proxy.
         start: The number of the first case.
@@ -52,6 +53,7 @@ class Job:
     variant: str
     uri: str
     has_failovers: bool
+    is_sharded: bool
     other_cluster_uri: str
     folder: str
     start: int

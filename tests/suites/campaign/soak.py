@@ -73,7 +73,7 @@ def _run_and_sample(calls: int) -> list[dict[str, int]]:
             if order % 10 == 0:
                 # The client remembers a multi-document write with an unknown outcome for a minute.
                 with contextlib.suppress(AutoReconnect, RetryRefusedError):
-                    shop.counts.update_many({"_id": order % 64}, {"$inc": {"count": 1}})
+                    shop.counts.update_many({"slot": order % 64}, {"$inc": {"count": 1}})
 
         with ThreadPoolExecutor(8) as pool:
             for index in range(_SAMPLES):

@@ -59,6 +59,7 @@ def test_an_error_without_an_excuse_fails_a_case_that_later_returns(tmp_path):
         variant="saferetry",
         uri="",
         has_failovers=True,
+        is_sharded=False,
         other_cluster_uri="",
         folder=str(tmp_path),
         start=0,

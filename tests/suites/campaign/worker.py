@@ -223,6 +223,7 @@ class Worker:
             asker=self._create_asker(sleep) if self._app else None,
             report_error=self._report_caught_error,
             under_faults=self._under_faults,
+            is_sharded=self._job.is_sharded,
         )
 
     def _create_asker(self, sleep: Callable) -> asking.Asker:

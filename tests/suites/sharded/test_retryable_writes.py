@@ -8,7 +8,13 @@ from typing import Any
 
 import pytest
 from pymongo import DeleteOne, InsertOne, UpdateOne
-from pymongo.errors import BulkWriteError, InvalidOperation, OperationFailure, PyMongoError
+from pymongo.errors import (
+    AutoReconnect,
+    BulkWriteError,
+    InvalidOperation,
+    OperationFailure,
+    PyMongoError,
+)
 
 from saferetry import Settings
 from tests.suites.sharded.writes import (
@@ -212,3 +218,22 @@ async def test_load_balancer_is_not_taken_for_a_standalone_server(
 ) -> None:
     await done(api.client(load_balanced_uri, **login)[database_name].orders.insert_one({}))
     assert "standalone" not in caplog.text
+
+
+async def test_update_many_by_id_reaches_that_id_on_each_shard(service: Service, shard) -> None:
+    shard("twins")
+    service.plain_db.twins.insert_many({"_id": 1, "k": k, "n": 0} for k in (1, 101))
+    lose_replies(service)
+    with pytest.raises(AutoReconnect):
+        await done(service.db.twins.update_many({"_id": 1}, INCREMENT))
+    assert [each["n"] for each in service.plain_db.twins.find()] == [1, 1]
+
+
+async def test_resent_find_and_modify_keeps_its_projection(service: Service, shard) -> None:
+    shard("users")
+    service.plain_db.users.insert_one({"_id": 1, "k": 1, "n": 0, "password": "secret"})
+    queries = [{"k": 1}] if is_before_8_0(service) else [{"k": 1}, {"_id": 1}]
+    for count, query in enumerate(queries):
+        service.proxy.arm(command="findAndModify", times=2)
+        user = await done(service.db.users.find_one_and_update(query, INCREMENT, {"password": 0}))
+        assert (user, service.proxy.hits) == ({"_id": 1, "k": 1, "n": count}, 2)
