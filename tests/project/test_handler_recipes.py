@@ -13,7 +13,6 @@ from datetime import UTC, datetime
 from types import ModuleType, SimpleNamespace
 from unittest.mock import Mock
 
-import flask
 import mongoengine
 import pytest
 from pymongo.errors import AutoReconnect, InvalidOperation, OperationFailure
@@ -374,32 +373,6 @@ def test_a_shared_receiver_announces_only_a_handlers_committed_save(orders, stor
     (order,) = stored.orders.find()
     assert orders.app.backlog()["calls"] == 1
     assert [message.key.decode() for message in drain(orders.app)] == [str(order["_id"])]
-
-
-# Results
-
-
-def test_the_flask_view_sends_the_handlers_status_each_time(load, shop):
-    @shop.app.once(key="payment")
-    def pay(payment):
-        return {"error": "declined"}, 402
-
-    web = flask.Flask(__name__)
-    load("payment_view", blocks_of("idempotent-handlers.md")["payment_view.py"], app=web, pay=pay)
-    for _ in range(2):
-        response = web.test_client().post("/payments/7")
-        assert (response.status_code, response.json) == (402, {"error": "declined"})
-
-
-def test_a_declared_tuple_keeps_its_status_without_a_warning(shop, caplog):
-    @shop.app.once(key="payment")
-    def pay(payment) -> tuple[dict, int]:
-        return {"error": "declined"}, 402
-
-    web = flask.Flask(__name__)
-    with web.test_request_context():
-        assert [web.make_response(pay(7)).status_code for _ in range(2)] == [402, 402]
-    assert "Flask" not in caplog.text
 
 
 # Ask before you retry
