@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from unittest import mock
 
 import pytest
+from confluent_kafka import Consumer
 
 import saferetry
 from saferetry._base.steps import run
@@ -182,6 +183,44 @@ def test_a_rebuild_by_seek_skips_nothing(shop):
     empty_and_seek()
     shop.consume(app)
     assert_applied_once(shop)
+
+
+@pytest.mark.parametrize("is_same_group", [False, True], ids=["another program", "moved"])
+def test_a_namesakes_records_count_only_after_a_loop_in_the_same_group(shop, is_same_group):
+    messages = produce(shop)
+    app = shop.app()
+    written = app.client[shop.db.name]["effects" if is_same_group else "audit"]
+    with mock.patch.dict("saferetry._identity.names._owners", clear=True):
+
+        @app.once()
+        def add(message):
+            written.insert_one({"value": message.value().decode()})
+
+        for message in messages[:5]:
+            add(message)
+    group = shop.name if is_same_group else f"{shop.name}-audit"
+    with Consumer({"bootstrap.servers": shop.kafka.address, "group.id": group}) as loop:
+        loop.commit(messages[1], asynchronous=False)
+    shop.consume(worker(shop))
+    assert_applied_once(shop)
+
+
+def test_a_list_that_is_retried_grows_by_messages_that_arrive_later(shop):
+    apply_in_loop(shop, produce(shop, 2)[:1])
+    app = shop.app(handler_retry_ms=1)
+    lists = []
+
+    @app.topic(shop.name, batch=True, retry_on=LookupError)
+    def add(messages):
+        lists.append([message.offset() for message in messages])
+        if len(messages) == 1:
+            raise LookupError("the pair is incomplete")
+
+    with shop.running(app):
+        eventually(lambda: lists)
+        shop.produce([2])
+        eventually(lambda: shop.stored_offsets == shop.produced)
+    assert lists[-1] == [1, 2]
 
 
 def test_a_test_that_feeds_messages_skips_none(shop):
