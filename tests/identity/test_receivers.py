@@ -64,6 +64,36 @@ async def test_a_second_object_is_refused_while_the_first_is_in_use(service, sin
     assert service.runs == 1
 
 
+async def test_the_remedy_completes_a_batch_that_overlaps(service, sink):
+    january, february = sink(service.db.january), sink(service.db.february)
+    await done(january.handle([message(0)]))
+    with pytest.raises(KeyReusedError, match="same work, repeat the call with that object"):
+        await done(february.handle([message(0), message(1)]))
+    await done(january.handle([message(0), message(1)]))
+    assert service.runs == 2
+
+
+@pytest.mark.parametrize("pack", [lambda each: each, lambda each: [each]], ids=["message", "poll"])
+def test_tenants_with_records_of_their_own_may_use_the_same_keys(pack, caplog):
+    client, app_name = MockClient(), random_name("app")
+
+    class Tenant:
+        def __init__(self, name):
+            self.invoices = client[name].invoices
+
+            @App(app_name, client, database=name).once()
+            def bill(delivery):
+                self.invoices.insert_one({})
+
+            self.bill = bill
+
+    tenants = [Tenant(name) for name in ("north", "south", "west")]
+    for tenant in tenants * 2:
+        tenant.bill(pack(message(0)))
+    assert [tenant.invoices.count_documents({}) for tenant in tenants] == [1, 1, 1]
+    assert warnings(caplog) == []
+
+
 async def test_the_object_that_loses_a_race_is_refused(service):
     class Sink:
         def __init__(self, collection):
