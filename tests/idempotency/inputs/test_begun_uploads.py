@@ -26,6 +26,10 @@ def receive(request, api):
     """Return a function that makes a view, whose handler runs twice, for an uploaded file."""
     client = AsyncMockClient() if api.is_async else MockClient()
 
+    @api.function
+    async def reject(_failure):
+        return "rejected"
+
     class View:
         def __init__(self, content):
             self.results = []
@@ -45,6 +49,15 @@ def receive(request, api):
         @App(random_name("app"), client).once(key="key", same=(), retry_on=HandlerError)
         @api.function
         async def load(self, key, read):
+            self.results.append(read())
+            if len(self.results) == 1:
+                raise HandlerError
+
+        @App(random_name("app"), client).once(
+            key="key", same=(), retry_on=HandlerError, on_failure=reject
+        )
+        @api.function
+        async def load_or_reject(self, key, read):
             self.results.append(read())
             if len(self.results) == 1:
                 raise HandlerError
@@ -96,6 +109,32 @@ async def test_a_rerun_that_would_miss_rows_is_refused(receive, content, begin):
 
     view.upload.seek(0)
     assert view.upload.read() == content
+
+
+@pytest.mark.parametrize(
+    ("handler", "error"), [("load_or_reject", TransactionUsageError), ("load", ValueError)]
+)
+async def test_an_error_about_an_exhausted_reader_is_not_recorded(receive, handler, error):
+    view = receive(SMALL)
+    read = with_decoded_lines(view)
+
+    with pytest.raises(error):
+        await done(getattr(view, handler)("upload-1", lambda: max(read())))
+
+
+async def test_a_rerun_may_ask_for_another_and_fail_once_it_has_sought(receive):
+    view = receive(SMALL)
+    view.upload.readline()
+    errors = iter([HandlerError, HandlerError, ValueError])
+
+    def read():
+        error = next(errors)
+        if error is ValueError or view.upload.tell() < len(SMALL):
+            view.upload.seek(0)
+            view.upload.read()
+        raise error
+
+    assert await done(view.load_or_reject("upload-1", read)) == "rejected"
 
 
 @SIZES
