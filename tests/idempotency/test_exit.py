@@ -4,7 +4,9 @@ import signal
 import sys
 from functools import partial
 
+import click
 import pytest
+import typer
 from pymongo.monitoring import CommandListener
 
 from saferetry import App, MongoClient
@@ -46,6 +48,25 @@ async def test_an_exit_that_loses_writes_is_a_failure(service, is_nested, given,
     with pytest.raises(SystemExit) as raised:
         await done((run if is_nested else save)("k"))
     assert (raised.value.code, service.stored()) == (status, [])
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize("kind", [typer.Exit, click.exceptions.Exit], ids=["Typer", "Click"])
+@pytest.mark.parametrize(("writes", "given", "status"), [(True, 0, 1), (True, 3, 3), (False, 0, 0)])
+async def test_so_is_the_exit_of_a_command(service, *, is_nested, kind, writes, given, status):
+    @service.once()
+    async def save(key):
+        if writes:
+            await service.insert(key)
+        raise kind(given)
+
+    @service.once()
+    async def run(key):
+        await done(save(key))
+
+    with pytest.raises(kind) as raised:
+        await done((run if is_nested else save)("k"))
+    assert (raised.value.exit_code, service.stored()) == (status, [])
 
 
 def stop(number, frame):

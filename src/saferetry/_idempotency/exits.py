@@ -1,4 +1,4 @@
-"""Keeps `sys.exit` in a handler from reporting success for writes that are rolled back."""
+"""Keeps an exit in a handler from reporting success for writes that are rolled back."""
 
 from __future__ import annotations
 
@@ -7,12 +7,20 @@ import signal
 import traceback
 from types import FrameType
 
+from saferetry._values.models import is_instance
 
-def report_failure(exit_: SystemExit) -> None:
-    """Change the status 0 to 1, unless the exit is a shutdown that a signal has asked for."""
-    frames = (frame for frame, _ in traceback.walk_tb(exit_.__traceback__))
-    if exit_.code in (None, 0) and not any(map(_is_signal_handler, frames)):
-        exit_.code = 1
+
+def report_failure(exc: BaseException) -> None:
+    """Change an exit's status 0 to 1, unless it is a shutdown that a signal has asked for."""
+    if isinstance(exc, SystemExit):
+        status = "code"
+    elif is_instance(exc, "click.exceptions", "Exit") or is_instance(exc, "typer", "Exit"):
+        status = "exit_code"
+    else:
+        return
+    frames = (frame for frame, _ in traceback.walk_tb(exc.__traceback__))
+    if getattr(exc, status, 1) in (None, 0) and not any(map(_is_signal_handler, frames)):
+        setattr(exc, status, 1)
 
 
 def _is_signal_handler(frame: FrameType) -> bool:
