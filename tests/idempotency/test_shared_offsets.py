@@ -64,7 +64,7 @@ async def test_uncompared_rows_that_differ_are_refused_without_their_data(servic
 
 @pytest.mark.parametrize("options", [{}, {"same": ()}])
 async def test_rows_that_cannot_be_compared_are_refused_too(service, options):
-    with pytest.raises(KeyReusedError, match=f"may differ.*{ONE_OBJECT}"):
+    with pytest.raises(KeyReusedError, match=f"may differ.*{ONE_OBJECT}.*without `==`"):
         await done(sink(service, **options)([item(0, Opaque()), item(0, Opaque())]))
     assert service.runs == 0
 
