@@ -5,13 +5,16 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
-from confluent_kafka import OFFSET_INVALID, KafkaError
+from confluent_kafka import OFFSET_INVALID, KafkaError, Producer
 
 from saferetry._consumer.polling.failed_fetches import FailedFetches
 from saferetry.errors import SafeRetryError
 from tests.consumer.kafka_proxy import KafkaProxy
-from tests.support import eventually
+from tests.consumer.offsets import mock_shop
+from tests.support import PATIENCE, eventually
 from tests.support.group import numbers
+
+__all__ = ["mock_shop"]
 
 MODULE = "saferetry._consumer.polling.failed_fetches"
 UNLISTED, LISTED = KafkaError.UNKNOWN, KafkaError.REQUEST_TIMED_OUT
@@ -189,6 +192,20 @@ def test_a_batch_that_is_damaged_on_its_way_is_fetched_again(worker, caplog):
         worker.proxy.damages_records = False
         worker.process(["1006"])
     assert worker.shop.effects == ["1004", "1005", "1006"]
+
+
+def test_transactions_on_librdkafkas_mock_cluster_are_read_without_the_check(mock_shop):
+    """Its transaction markers have no checksum."""
+    producer = Producer({"bootstrap.servers": mock_shop.kafka.address, "transactional.id": "shop"})
+    producer.init_transactions(PATIENCE)
+    for value in (b"first", b"second"):
+        producer.begin_transaction()
+        producer.produce(mock_shop.name, value, partition=0)
+        producer.commit_transaction(PATIENCE)
+    app = mock_shop.app()
+    mock_shop.add_insert_handler(app)
+    with mock_shop.running(app, **{"check.crcs": False}):
+        eventually(lambda: mock_shop.effects[-2:] == ["first", "second"])
 
 
 def fail_for(seconds, code, failures, clock):
