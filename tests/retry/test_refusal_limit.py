@@ -5,7 +5,7 @@ import logging
 
 import pytest
 import tenacity
-from pymongo import UpdateMany
+from pymongo import UpdateMany, UpdateOne
 from pymongo.errors import AutoReconnect, ServerSelectionTimeoutError
 
 from saferetry.errors import RetryRefusedError
@@ -62,11 +62,18 @@ async def test_repeat_that_fails_too_gets_its_own_refusals(store, write):
     assert errors == ["AutoReconnect", *REFUSALS] * 2
 
 
-@writes
+@pytest.mark.parametrize(
+    "write",
+    [
+        WRITES["update_many"],
+        lambda orders: orders.bulk_write([UpdateOne({"_id": n}, INCREMENT) for n in range(3)]),
+    ],
+    ids=["update_many", "retryable bulk_write"],
+)
 async def test_refuse_repeats_has_no_limit(store, monkeypatch, write):
     monkeypatch.setenv("SAFERETRY_REFUSE_REPEATS", "true")
-    orders = store.orders()
-    store.lose_replies("update", times=1)
+    orders = store.orders(retry_ms=0)
+    store.lose_replies("update", times=2)
     errors = await retry_in_caller(lambda: write(orders), Exception, attempts=31)
     assert (errors, store.values()) == (["AutoReconnect", *REFUSALS * 3], [1, 1, 1])
 

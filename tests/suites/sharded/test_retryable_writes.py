@@ -223,7 +223,7 @@ async def test_load_balancer_is_not_taken_for_a_standalone_server(
 async def test_update_many_by_id_reaches_that_id_on_each_shard(service: Service, shard) -> None:
     shard("twins")
     service.plain_db.twins.insert_many({"_id": 1, "k": k, "n": 0} for k in (1, 101))
-    lose_replies(service)
+    service.proxy.arm(command="update")
     with pytest.raises(AutoReconnect):
         await done(service.db.twins.update_many({"_id": 1}, INCREMENT))
     assert [each["n"] for each in service.plain_db.twins.find()] == [1, 1]
