@@ -136,7 +136,7 @@ def test_a_change_covers_the_chosen_parked_calls_and_can_be_repeated(
     assert f"Parked calls to {verb}: {3 - len(left)}." in first.stdout
     again = calls(verb, *arguments)
     assert again.stdout == f"There is no parked call to {verb}.\n"
-    assert first.exit_code == again.exit_code == int((verb, choice) == ("retry", "ID"))
+    assert first.exit_code == again.exit_code == int(choice == "ID")
     assert parked_ids() == [ids[number] for number in left]
     assert outbox.count_documents({}) == (4 if verb == "retry" else 1 + len(left))
     assert outbox.find_one({"id": ids[3]}) == waiting
@@ -147,6 +147,24 @@ def test_a_retry_by_id_succeeds_only_for_a_parked_call(ids):
     waiting = calls("retry", ids[3], "--yes")
     assert waiting.exit_code == 1
     assert "Only a parked call can be retried" in waiting.output
+
+
+def test_a_discard_by_id_succeeds_only_if_it_deletes_the_call(ids):
+    assert calls("discard", ids[0], "--yes").exit_code == 0
+    waiting = calls("discard", ids[3], "--yes")
+    assert waiting.exit_code == 1
+    assert "may still run" in waiting.output
+
+
+@pytest.mark.parametrize("verb", ["retry", "discard"])
+def test_a_change_by_id_fails_if_the_call_is_released_meanwhile(ids, outbox, monkeypatch, verb):
+    def release(*_args, **_kwargs):
+        outbox.update_one({"id": ids[0]}, {"$rename": {"parked": "due"}, "$set": {"attempts": 0}})
+
+    monkeypatch.setattr(command, "confirm", release)
+    result = calls(verb, ids[0])
+    assert "ed: 0." in result.stdout
+    assert result.exit_code == 1
 
 
 @pytest.mark.parametrize("verb", ["retry", "discard"])

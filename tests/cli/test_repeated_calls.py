@@ -46,9 +46,9 @@ def end_leases(outbox):
     outbox.update_many({"attempts": {"$gt": 0}}, {"$currentDate": {"due": True}})
 
 
-def calls(verb, *arguments, answer=""):
+def calls(verb, *arguments, answer="", exit_code=0):
     result = run_cli("calls", verb, REFERENCE, *arguments, answer=answer)
-    assert result.exit_code == 0, text_of(result)
+    assert result.exit_code == exit_code, text_of(result)
     return result
 
 
@@ -128,7 +128,7 @@ def test_only_a_discard_by_id_touches_a_repeated_call(healthy, outbox):
         ("retry", "--function=mail"),
     ]:
         assert f"There is no parked call to {verb}." in calls(verb, choice, "--yes").stdout
-    assert run_cli("calls", "retry", REFERENCE, healthy["id"], "--yes").exit_code == 1
+    assert "no parked call" in calls("retry", healthy["id"], "--yes", exit_code=1).stdout
     assert outbox.find_one() == healthy
 
 
@@ -160,7 +160,7 @@ def test_a_repeated_call_is_discarded_although_its_next_attempt_begins_meanwhile
 def test_a_first_attempt_is_neither_listed_nor_discarded(healthy, outbox):
     outbox.update_one({}, {"$set": {"attempts": 1}})
     assert calls("list").stdout == "Parked calls: 0.\n"
-    assert "no parked call" in calls("discard", healthy["id"], "--yes").stdout
+    assert "no parked call" in calls("discard", healthy["id"], "--yes", exit_code=1).stdout
     assert outbox.find_one() is not None
 
 
@@ -178,7 +178,7 @@ def test_the_remedies_for_an_overdue_call_lead_to_the_repeated_ones(healthy, out
 def test_a_repeated_call_of_another_process_still_needs_unknown(healthy, outbox):
     outbox.update_one({}, {"$set": {"call": "of_another_release"}})
     assert calls("list").stdout == "Parked calls: 0.\n"
-    assert "no parked call" in calls("discard", healthy["id"], "--yes").stdout
+    assert "no parked call" in calls("discard", healthy["id"], "--yes", exit_code=1).stdout
     assert outbox.find_one() is not None
 
 
@@ -201,6 +201,7 @@ def test_the_commands_do_not_read_the_backlog_behind_a_repeated_call(mongod, out
         outbox.update_one({"args": 0}, {"$set": {"attempts": 2, "ts": Timestamp(PAST, 1)}})
         with profiled(database) as operations:
             assert "Repeated calls: 1." in calls("list").stdout
-            assert "no parked call" in calls("discard", str(uuid.uuid4()), "--yes").stdout
+            absent = calls("discard", str(uuid.uuid4()), "--yes", exit_code=1)
+            assert "no parked call" in absent.stdout
     assert operations
     assert excess(operations, "docsExamined") == []
