@@ -180,6 +180,15 @@ def test_a_call_runs_if_no_value_is_lost_unawares(old, new, value, expected):
     assert run_with(client, old) == [expected]
 
 
+def test_the_remedy_for_a_removed_field_also_suits_a_dataclass_that_stores_its_default():
+    client = MockClient()
+    before = make_dataclass("Line", [("cents", int), ("currency", str, "EUR")])
+    store(client, before, before(5))
+    with pytest.raises(StoredValueError, match='set extra="ignore"'):
+        run_with(client, Line)
+    assert run_with(client, LenientLine) == [LenientLine(5)]
+
+
 async def test_an_old_worker_keeps_the_call(service, monkeypatch):
     shorten_backoff(monkeypatch, 0.01, "AFTER_COMMIT_CALL")
     received = []
