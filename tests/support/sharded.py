@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, Self
 
 from bson import MaxKey, MinKey
-from pymongo import MongoClient
+from pymongo import MongoClient, WriteConcern
 
 from saferetry._demo.binaries import DEFAULT_SERIES, find_mongod, library_environment, pinned_mongod
 from saferetry._demo.ports import reserve_port
@@ -159,6 +159,12 @@ class ShardedCluster:
         for zone, low, high in (("a", MinKey(), split_at), ("b", split_at, MaxKey())):
             command("updateZoneKeyRange", namespace, min={key: low}, max={key: high}, zone=zone)
         command("shardCollection", namespace, key={key: 1})
+        self.disable_balancing(namespace)
+
+    def disable_balancing(self, namespace: str) -> None:
+        """Do what `sh.disableBalancing` does. `readWrite` cannot see that the balancer is off."""
+        config = self.admin.get_database("config", write_concern=WriteConcern("majority"))
+        config.collections.update_one({"_id": namespace}, {"$set": {"noBalance": True}})
 
     def restart_all(self, *, cleanly: bool) -> None:
         """End all servers with SIGTERM or SIGKILL, and start them. Each shard has one member."""

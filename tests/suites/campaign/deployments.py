@@ -206,6 +206,7 @@ class ShardedDeployment(Deployment):
         for collection, key in _SHARD_KEYS.items():
             namespace = f"{Variant.SAFERETRY}.{collection}"
             self.client.admin.command("shardCollection", namespace, key={key: "hashed"})
+            self._cluster.disable_balancing(namespace)
 
     def restart_all(self, *, cleanly: bool) -> None:
         self._cluster.restart_all(cleanly=cleanly)

@@ -14,7 +14,7 @@ from tests.support.service import sync_only
 PAGE = (Path(__file__).parents[3] / "docs/sharded-clusters.md").read_text(encoding="utf-8")
 
 
-def shard_as_documented(database, *, has_documents=False):
+def shard_as_documented(cluster, database, *, has_documents=False):
     if has_documents:
         for name, key in re.findall(r"db\.(\w+)\.createIndex\((.+)\)", PAGE):
             database[name].create_index(json.loads(key))
@@ -22,10 +22,11 @@ def shard_as_documented(database, *, has_documents=False):
         database.client.admin.command(
             "shardCollection", database[name].full_name, key=json.loads(key)
         )
+        cluster.disable_balancing(database[name].full_name)
 
 
 async def test_concurrent_calls_take_effect_once_with_records_on_both_shards(service, cluster):
-    shard_as_documented(service.plain_db)
+    shard_as_documented(cluster, service.plain_db)
     service.plain_db.create_collection("c")
 
     @service.once()
@@ -42,13 +43,13 @@ async def test_concurrent_calls_take_effect_once_with_records_on_both_shards(ser
 
 
 @sync_only
-async def test_records_from_before_the_sharding_are_honoured(service):
+async def test_records_from_before_the_sharding_are_honoured(service, cluster):
     @service.once()
     async def handle(key):
         await done(service.db.c.insert_one({"key": key}))
 
     handle("before")
-    shard_as_documented(service.plain_db, has_documents=True)
+    shard_as_documented(cluster, service.plain_db, has_documents=True)
     handle("before")
     handle("after")
 
@@ -56,8 +57,8 @@ async def test_records_from_before_the_sharding_are_honoured(service):
 
 
 @sync_only
-async def test_only_one_consumer_advances_a_sharded_offset(service):
-    shard_as_documented(service.plain_db)
+async def test_only_one_consumer_advances_a_sharded_offset(service, cluster):
+    shard_as_documented(cluster, service.plain_db)
     assert service.plain_db.command("collStats", "saferetry_progress")["sharded"]
     collection = offsets_collection(service.client, service.db.name)
     owner, rival = (OffsetStore(collection, "cluster", "app", "topic", "id", 0) for _ in range(2))
