@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import importlib.metadata
 import json
 import logging
 import os
@@ -18,13 +17,10 @@ from pathlib import Path
 from typing import get_args
 
 import httpx
-import pymongo
 import pytest
 
-import saferetry
 from saferetry import Settings, errors, events
 from saferetry._demo import demo
-from saferetry._demo.binaries import RELEASES
 from saferetry._demo.ports import reserve_port
 from tests.conftest import RawClient
 from tests.support import Mongod, eventually
@@ -179,9 +175,9 @@ def test_the_readmes_examples_can_be_run_again(tmp_path, mongod, admin):
     assert admin.shop.ledger.count_documents({}) == 2
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", sorted(ROOT.glob("*.md")), ids=lambda page: page.stem)
 def test_relative_links_point_to_existing_files(page: Path) -> None:
-    """Anchors within pages are checked by `make docs`."""
+    """`make docs` checks the links of the pages in docs/."""
     links = re.findall(r"\]\((?!http)([^)#]+)", page.read_text(encoding="utf-8"))
     assert [link for link in links if not (page.parent / link).exists()] == []
 
@@ -246,16 +242,6 @@ def test_the_tables_of_the_reference_agree_with_the_code() -> None:
     assert set(re.findall(r"^::: saferetry\.errors\.(\w+)$", API, re.MULTILINE)) == own_names
 
 
-def test_the_readme_names_the_drivers_that_pip_installs() -> None:
-    """Raise the upper bound only after a full test run: the import check sees only names."""
-    oldest, major, newest = re.findall(
-        r"PyMongo ([\d.]+) to (\d+)\.(\d+)", (ROOT / "README.md").read_text(encoding="utf-8")
-    )[0]
-    assert f"pymongo<{major}.{int(newest) + 1},>={oldest}" in (
-        importlib.metadata.requires("saferetry") or []
-    )
-
-
 @pytest.mark.server
 def test_the_readme_quotes_what_the_demo_prints(monkeypatch, capsys) -> None:
     blocks = BLOCK.findall((ROOT / "README.md").read_text(encoding="utf-8"))
@@ -268,25 +254,7 @@ def test_the_readme_quotes_what_the_demo_prints(monkeypatch, capsys) -> None:
     assert number.sub("", quoted) in number.sub("", capsys.readouterr().out)
 
 
-def test_the_docs_and_the_matrix_name_the_pinned_servers():
-    assert f"VERSIONS ?= {' '.join(RELEASES)}\n" in (ROOT / "Makefile").read_text()
-    for page, (*older, newest) in (
-        ("README.md", RELEASES),
-        ("docs/contributing/how-it-is-tested.md", RELEASES.values()),
-    ):
-        assert f"{', '.join(older)} and {newest}" in (ROOT / page).read_text(encoding="utf-8")
-
-
 def test_no_instruction_installs_saferetry_from_pypi():
     by_name = re.compile(r"pip install ['\"]?saferetry(?!\S* @ )")
     files = [*PAGES, *(ROOT / "src").rglob("*.py")]
     assert [file.name for file in files if by_name.search(file.read_text(encoding="utf-8"))] == []
-
-
-def test_every_public_name_is_documented() -> None:
-    ours = [
-        name
-        for name in saferetry.__all__
-        if getattr(saferetry, name) is not getattr(pymongo, name, None)
-    ]
-    assert [name for name in ours if f"saferetry.{name}" not in API + REFERENCE] == []

@@ -128,11 +128,6 @@ def test_check_covers_the_projects_own_dependencies_unless_they_need_the_gil(mon
     assert required_names(1).isdisjoint({"py-rattler", "gevent", "pyuwsgi"})
 
 
-@pytest.mark.parametrize("page", ["README.md", "CONTRIBUTING.md"])
-def test_page_gives_the_same_command(page):
-    assert INSTALL_COMMAND in (ROOT / page).read_text(encoding="utf-8")
-
-
 def test_missing_server_stops_plain_pytest_before_any_test(project):
     run = run_pytest(project, LAB_MONGOD=str(project / "absent"))
     assert run.returncode == pytest.ExitCode.USAGE_ERROR

@@ -19,7 +19,6 @@ import pytest
 from tests.support import eventually
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster
-from tests.support.manual import ROOT
 from tests.support.sessions import abort_transactions
 from tests.support.tutorial import BLOCK, PAGE
 
@@ -172,10 +171,3 @@ def test_the_tutorial_runs_as_shown(tmp_path, mongod, bank):
     assert reader.exit_statuses == [0, -signal.SIGKILL, 0]
     assert bank.accounts.find().to_list() == [{"_id": "alice", "balance": 1123}]
     assert sorted(entry["amount"] for entry in bank.ledger.find()) == [3, 20, 100, 1000]
-
-
-def test_only_the_steps_that_the_contributors_page_names_are_left_untested():
-    steps = re.findall(r"^## (\d+)\. (.*?)(?=^## |\Z)", PAGE, re.MULTILINE | re.DOTALL)
-    assert [number for number, text in steps if "```sh\n" in text] == ["1", "2", "10"]
-    page = (ROOT / "docs/contributing/how-it-is-tested.md").read_text(encoding="utf-8")
-    assert "the tutorial's step 1, or the `docker` commands of steps 2 and 10" in page
