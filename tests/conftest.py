@@ -23,7 +23,6 @@ from tests.support.kafka_fixtures import cheap_broker, kafka, open_shop, own_kaf
 from tests.support.newest_mongodb import mark_for_newest_mongodb
 from tests.support.servers import allow_open_files, needs_server, servers_forbidden, share_fixtures
 from tests.support.sessions import abort_transactions
-from tests.support.slow import mark_slow
 from tests.support.timeouts import patient_aborts, patient_handshakes
 from tests.support.twins import mark_twins
 
@@ -155,7 +154,6 @@ def pytest_configure() -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Add the implied markers, and deselect what only another target or system runs."""
     mark_twins(items)
-    mark_slow(items)
     for item in items:
         fixtures = set(getattr(item, "fixturenames", ()))
         if "patient_handshakes" in fixtures:

@@ -23,6 +23,8 @@ from tests.support.store import Store, retry_in_caller, short_backoff, store
 
 __all__ = ["api", "short_backoff", "short_heartbeats", "store"]
 
+pytestmark = pytest.mark.both_runners
+
 UNREACHABLE_URI = "mongodb://127.0.0.1:1/shop"
 
 

@@ -13,7 +13,11 @@ from tests.support.group import TIMEOUT
 from tests.support.rollback import RollbackSet
 from tests.support.shop import Shop
 
-pytestmark = [pytest.mark.xdist_group("arbiter"), pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.xdist_group("arbiter"),
+    pytest.mark.timeout(300),
+    pytest.mark.slow,  # starts a replica set of three, or restarts a server
+]
 
 
 @pytest.fixture(scope="module")

@@ -21,6 +21,8 @@ from tests.support.broker import Broker
 
 __all__ = ["project"]
 
+pytestmark = pytest.mark.slow  # starts many processes
+
 EXAMPLE = Path(__file__).parents[2] / "examples/order_service"
 FAST_JOIN = {
     "SAFERETRY_KAFKA_SESSION_TIMEOUT_MS": "6000",

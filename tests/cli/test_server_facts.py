@@ -8,6 +8,8 @@ from saferetry._cli.doctor import examine
 from saferetry._cli.server_facts import check_facts
 from tests.support import app_name, fail_command
 
+pytestmark = pytest.mark.newest_mongodb  # the server's answers can change with each release
+
 
 def probe(uri):
     """Return the probe's finding, asserting that no other check failed."""

@@ -12,6 +12,8 @@ from tests.support.topic_reader import read_to_end
 
 __all__ = ["database", "kafka"]
 
+pytestmark = pytest.mark.slow  # starts and stops many consumers
+
 release = each_release_since("0.6")
 
 

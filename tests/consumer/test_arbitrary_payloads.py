@@ -8,12 +8,15 @@ from itertools import count
 from typing import Any
 
 import pydantic
+import pytest
 from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 
 from saferetry import App
 from saferetry.testing import feed, make_message
 from tests.support.service import sync_only
+
+pytestmark = pytest.mark.slow  # makes hundreds of calls
 
 
 def examples(number):

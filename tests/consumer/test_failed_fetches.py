@@ -194,6 +194,7 @@ def test_a_batch_that_is_damaged_on_its_way_is_fetched_again(worker, caplog):
     assert worker.shop.effects == ["1004", "1005", "1006"]
 
 
+@pytest.mark.slow  # starts and stops many consumers
 def test_transactions_on_librdkafkas_mock_cluster_are_read_without_the_check(mock_shop):
     """Its transaction markers have no checksum."""
     producer = Producer({"bootstrap.servers": mock_shop.kafka.address, "transactional.id": "shop"})

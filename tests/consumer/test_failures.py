@@ -17,6 +17,8 @@ from tests.support import eventually
 from tests.support.broker import Broker
 from tests.support.shop import Shop
 
+pytestmark = pytest.mark.slow  # starts and stops many consumers
+
 
 def values(letters: list[Any]) -> list[str]:
     return [letter.value().decode() for letter in letters]

@@ -22,6 +22,8 @@ from tests.support import eventually
 from tests.support.decoders import DISTORTING_REGISTRY
 from tests.support.shop import Shop
 
+pytestmark = pytest.mark.slow  # starts and stops many consumers
+
 
 def backup(shop: Shop) -> dict[str, list[Any]]:
     """Return all documents of the shop's database."""

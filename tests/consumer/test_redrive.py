@@ -31,6 +31,8 @@ from tests.consumer.dead_letters import (
 )
 from tests.support.failpoints import fail_command
 
+pytestmark = pytest.mark.slow  # starts many processes
+
 
 @pytest.fixture
 def command(shop, mongod):

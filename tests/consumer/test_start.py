@@ -24,6 +24,8 @@ from tests.support.shop import Shop
 
 __all__ = ["mock_shop"]
 
+pytestmark = pytest.mark.slow  # starts and stops many consumers
+
 
 @pytest.mark.parametrize(
     ("stored", "committed", "first", "warning"),

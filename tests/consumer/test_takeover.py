@@ -162,6 +162,7 @@ def test_a_record_without_a_timestamp_counts_for_a_message_that_is_older(shop):
     assert_applied_once(shop)
 
 
+@pytest.mark.slow  # starts and stops many consumers
 def test_a_rebuild_by_seek_skips_nothing(shop):
     apply_in_loop(shop, produce(shop)[:5])
     app = worker(shop)

@@ -11,6 +11,8 @@ from pathlib import Path
 import pymongo
 import pytest
 
+pytestmark = pytest.mark.slow  # starts many processes
+
 ROOT = Path(__file__).parents[2]
 WRITES_IN_HANDLERS = (
     "handler insert",

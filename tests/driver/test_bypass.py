@@ -17,6 +17,8 @@ from saferetry.errors import TransactionUsageError
 from tests.support.driving import done
 from tests.support.service import async_only
 
+pytestmark = pytest.mark.both_runners
+
 # The driver's ways to get a connection.
 CHECKOUTS = {"checkout", "_checkout", "_conn_for_reads", "_conn_for_writes", "_conn_from_server"}
 # What runs only below `_retry_internal`.

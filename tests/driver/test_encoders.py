@@ -29,6 +29,8 @@ from saferetry._retry.guard import write_comparison
 from saferetry.errors import RetryRefusedError
 from tests.support.driving import done
 
+pytestmark = pytest.mark.both_runners
+
 
 class Rows:
     """It can be read only once, but is not an iterator."""

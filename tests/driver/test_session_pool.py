@@ -5,6 +5,8 @@ import pytest
 from saferetry._driver.session import mark_dirty
 from tests.support.driving import done
 
+pytestmark = pytest.mark.both_runners
+
 
 @pytest.mark.parametrize(
     "when", ["before its first command", "after its first command", "after its end", "never"]

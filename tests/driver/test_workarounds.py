@@ -10,6 +10,8 @@ from pymongo import DeleteOne, InsertOne, UpdateOne
 from tests.support.driving import done
 from tests.support.store import Store
 
+pytestmark = pytest.mark.both_runners
+
 FIXED_UPSTREAM = (
     "this PyMongo has fixed the bug: remove the workaround once no older version is supported"
 )

@@ -46,6 +46,7 @@ def failing(service: Service, command: str, code: int, **options: Any) -> Any:
     )
 
 
+@pytest.mark.slow  # makes hundreds of calls
 @sync_only
 async def test_every_named_code_is_blamed_retried_or_raised(service):
     @once_with_fallback(service)

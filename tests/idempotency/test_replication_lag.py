@@ -11,7 +11,10 @@ from tests.support.driving import done
 from tests.support.handlers import HandlerError
 from tests.support.replica_set import ReplicaSet
 
-pytestmark = pytest.mark.xdist_group("replication_lag")
+pytestmark = [
+    pytest.mark.xdist_group("replication_lag"),
+    pytest.mark.slow,  # starts a replica set of three, or restarts a server
+]
 
 
 @pytest.fixture(scope="module")

@@ -7,6 +7,8 @@ import pytest
 from tests.rerun.running import OPTION, ROOT, run_pytest
 from tests.support.manual import BLOCK
 
+pytestmark = pytest.mark.slow  # starts many processes
+
 PAGE = (ROOT / "docs/rerun-tests.md").read_text(encoding="utf-8")
 RULES = (ROOT / "docs/handler-rules.md").read_text(encoding="utf-8")
 COUNTING = "Write a shared document before you count"

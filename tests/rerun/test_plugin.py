@@ -8,6 +8,8 @@ import pytest
 
 from tests.rerun.running import OPTION, ROOT, line_of, run_pytest
 
+pytestmark = pytest.mark.slow  # starts many processes
+
 WEB_CASES = Path(__file__).with_name("web_cases.py")
 
 PHASES = """

@@ -11,7 +11,10 @@ from tests.rerun.running import OPTION, line_of, run_pytest
 CASES = Path(__file__).with_name("summary_cases.py")
 PLUGINS = ("-ppytest_rerunfailures", "-prequests_mock.contrib._pytest_plugin", "-pxdist.plugin")
 
-pytestmark = pytest.mark.xdist_group("rerun_summary")  # the tests share their runs
+pytestmark = [
+    pytest.mark.xdist_group("rerun_summary"),  # the tests share their runs
+    pytest.mark.slow,  # starts many processes
+]
 
 
 def run_cases(folder, *arguments):

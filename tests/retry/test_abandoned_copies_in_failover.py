@@ -17,6 +17,7 @@ pytestmark = [
     pytest.mark.server,
     pytest.mark.both_runners,
     pytest.mark.usefixtures("patient_handshakes"),
+    pytest.mark.slow,  # starts a replica set of three, or restarts a server
 ]
 
 CLOSE = {"$set": {"state": "closed"}}

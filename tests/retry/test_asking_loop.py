@@ -28,6 +28,7 @@ async def increment_in_a_loop(api, collection, predicate, **options):
     return await done(increment())
 
 
+@pytest.mark.slow  # starts a replica set of three, or restarts a server
 @sync_only
 @pytest.mark.server
 async def test_stalled_replication_doubles_no_increment(api):

@@ -11,6 +11,8 @@ from tests.support.driving import done
 from tests.support.service import async_only
 from tests.support.sessions import entered
 
+pytestmark = pytest.mark.both_runners
+
 INCREMENT = {"$inc": {"n": 1}}
 
 

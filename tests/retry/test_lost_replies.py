@@ -14,6 +14,8 @@ from tests.support import Fault
 from tests.support.driving import done
 from tests.support.store import INITIAL_DOCUMENTS, Store
 
+pytestmark = pytest.mark.both_runners
+
 INCREMENT = {"$inc": {"n": 1}}
 ADD = UpdateOne({"_id": 1}, INCREMENT)
 CLOSE = UpdateOne({"_id": 1}, {"$set": {"state": "closed"}})

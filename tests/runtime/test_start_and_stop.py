@@ -21,6 +21,8 @@ from tests.outbox.running import committing, pending
 from tests.support import PATIENCE, eventually, fail_command
 from tests.support.shop import consumer_settings
 
+pytestmark = pytest.mark.both_runners
+
 NOT_WRITABLE_PRIMARY = 10107
 NEVER = 3_600  # a timeout in seconds that no test reaches
 

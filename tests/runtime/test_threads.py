@@ -16,6 +16,8 @@ from saferetry._outbox.relay.producer import TransactionalProducer
 from saferetry.errors import SafeRetryError
 from tests.support import eventually
 
+pytestmark = pytest.mark.slow  # starts and stops many consumers
+
 CONSUMER = "_consumer.service.ConsumerService"
 # By a thread's name, a function that it calls.
 LOOPS = {

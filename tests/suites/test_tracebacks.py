@@ -21,6 +21,8 @@ from tests.support.shop import consumer_settings
 
 __all__ = ["api", "service", "short_heartbeats"]
 
+pytestmark = pytest.mark.both_runners
+
 MAX_FRAMES = 10
 OURS = str(Path(saferetry.__file__).parent)
 

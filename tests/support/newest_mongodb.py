@@ -8,15 +8,11 @@ from __future__ import annotations
 
 import pytest
 
-# These check what the server itself reports, which can change with each release.
-_SERVER_FACTS = "tests/cli/test_server_facts.py"
-
 
 def mark_for_newest_mongodb(item: pytest.Item) -> None:
     """Add the marker `newest_mongodb` where it belongs. The test must have its other markers."""
     markers = {marker.name for marker in item.iter_markers()}
     if markers & {"real_time", "slice", "slow"}:
         return
-    is_left_out = "async_twin" in markers and "both_runners" not in markers
-    if is_left_out or item.nodeid.startswith(_SERVER_FACTS):
+    if "async_twin" in markers and "both_runners" not in markers:
         item.add_marker("newest_mongodb")

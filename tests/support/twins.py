@@ -1,6 +1,8 @@
 """Marks the sync and the async run of one test, so that a target can leave one of them out.
 
 The library's code is written once for both runners, so most twins take the same path through it.
+A test of the runners themselves, of threads against tasks, or of what is bound to each driver has
+`pytest.mark.both_runners` in its own file.
 """
 
 from __future__ import annotations
@@ -9,20 +11,6 @@ from collections import defaultdict
 
 import pytest
 
-# These test the runners themselves, threads against tasks, or what is bound to each driver.
-_RUNNER_MATTERS = (
-    "tests/retry/deadlines/test_operations.py",
-    "tests/driver/",
-    "tests/retry/test_explicit_sessions.py",
-    "tests/retry/test_lost_replies.py",
-    "tests/runtime/",
-    "tests/test_client.py",
-    "tests/suites/test_tracebacks.py",
-    "tests/transaction/test_commit.py",
-    "tests/transaction/test_leaving_the_transaction.py",
-    "tests/transaction/test_outside_transaction.py",
-    "tests/transaction/test_own_sessions.py",
-)
 # A test that uses one of these members of `Api` or `Service` tells the runners apart.
 _RUNNER_MEMBERS = {"is_async", "call_concurrently", "run_concurrently"}
 
@@ -47,5 +35,4 @@ def mark_twins(items: list[pytest.Item]) -> None:
 
 
 def _runner_matters(item: pytest.Function) -> bool:
-    is_listed = item.nodeid.startswith(_RUNNER_MATTERS)
-    return is_listed or not _RUNNER_MEMBERS.isdisjoint(item.function.__code__.co_names)
+    return not _RUNNER_MEMBERS.isdisjoint(item.function.__code__.co_names)

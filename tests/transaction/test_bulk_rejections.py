@@ -16,6 +16,8 @@ from tests.support import eventually, fail_command
 from tests.support.driving import done
 from tests.support.service import Service
 
+pytestmark = pytest.mark.slow  # makes hundreds of calls
+
 SIZE = 160
 WORK_PER_OPERATION = 8  # without the search, each case takes at least 20
 VALIDATOR = {"n": {"$not": {"$lt": 0}}}

@@ -11,6 +11,8 @@ from tests.support.clock import shorten_backoff
 from tests.support.driving import done
 from tests.support.handlers import counting_handler
 
+pytestmark = pytest.mark.both_runners
+
 
 async def test_transaction_killed_at_commit_is_replayed(service, admin):
     def end() -> None:

@@ -37,7 +37,10 @@ from tests.support.service import async_only, sync_only
 
 __all__ = ["endless_turns", "processes", "totals"]
 
-pytestmark = pytest.mark.usefixtures("totals")
+pytestmark = [
+    pytest.mark.usefixtures("totals"),
+    pytest.mark.slow,  # makes hundreds of calls
+]
 
 
 @async_only

@@ -14,6 +14,8 @@ from tests.support import fail_command
 from tests.support.driving import done
 from tests.support.service import sync_only
 
+pytestmark = pytest.mark.both_runners
+
 
 @pytest.mark.parametrize("is_first", [True, False])
 async def test_indexes_are_created_outside_the_transaction_and_survive_an_abort(service, is_first):

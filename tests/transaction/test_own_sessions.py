@@ -16,6 +16,8 @@ from tests.support.driving import done
 from tests.support.service import async_only, sync_only
 from tests.support.sessions import entered, own_transaction
 
+pytestmark = pytest.mark.both_runners
+
 
 async def insert(service, _id, session):
     await done(service.db.c.insert_one({"_id": _id}, session=session))

@@ -30,7 +30,10 @@ from tests.support.queues import (
 
 __all__ = ["endless_turns", "totals"]
 
-pytestmark = pytest.mark.usefixtures("totals", "endless_turns")
+pytestmark = [
+    pytest.mark.usefixtures("totals", "endless_turns"),
+    pytest.mark.slow,  # makes hundreds of calls
+]
 
 
 @pytest.fixture

@@ -13,6 +13,8 @@ from tests.support.driving import done
 from tests.support.elections import hold_election
 from tests.support.replica_set import ReplicaSet
 
+pytestmark = pytest.mark.slow  # starts a replica set of three, or restarts a server
+
 
 @pytest.mark.server
 async def test_an_insert_that_collided_with_a_rolled_back_document_is_not_lost(api):

@@ -17,7 +17,10 @@ from pydantic import BaseModel, Field, SecretStr, create_model
 from saferetry.errors import KeyReusedError
 from tests.support.service import sync_only
 
-pytestmark = sync_only
+pytestmark = [
+    sync_only,
+    pytest.mark.slow,  # makes hundreds of calls
+]
 many_examples = settings(
     max_examples=150, deadline=None, database=None, suppress_health_check=list(HealthCheck)
 )

@@ -10,6 +10,8 @@ from tests.retry.deadlines.outages import SHORT, expires, outage, recover, set_p
 from tests.support import Fault
 from tests.support.driving import done
 
+pytestmark = pytest.mark.both_runners
+
 
 @pytest.mark.parametrize("kind", ["closed connections", "silence"])
 @pytest.mark.parametrize("source", ["PollBudget", "settings"])

@@ -7,6 +7,8 @@ import pytest
 from saferetry._retry.resend import no_ops
 from tests.retry.model.calls import COVERED, LIMITS, Fault, Topology, run_model
 
+pytestmark = pytest.mark.slow  # makes hundreds of calls
+
 
 @pytest.fixture
 def database(admin, database_name):

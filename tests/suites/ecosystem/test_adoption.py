@@ -8,8 +8,12 @@ import signal
 import subprocess
 import sys
 
+import pytest
+
 from tests.support import PATIENCE, fail_command
 from tests.support.failpoints import times_fired
+
+pytestmark = pytest.mark.slow  # starts many processes
 
 COLLECTIONS = ("alerts", "history", "hosts")
 WRITE_CONFLICT = 112

@@ -45,6 +45,7 @@ def is_right(outcome, error):
     return outcome["applied"] == 0 and error in outcome["error"]
 
 
+@pytest.mark.slow  # starts many processes
 def test_every_route_applies_a_key_once_or_raises(mongod, database_name):
     output = subprocess.check_output(
         [sys.executable, "-m", "tests.suites.ecosystem.callables.handlers"],

@@ -11,6 +11,8 @@ import pytest
 from saferetry._demo.ports import reserve_port
 from tests.support.topic_reader import read_to_end
 
+pytestmark = pytest.mark.slow  # starts many processes
+
 CASES = Path(__file__).with_name("gevent_cases.py")
 
 

@@ -17,6 +17,8 @@ from tests.support.http_options import HTTP_OPTIONS
 from tests.support.manual import BLOCK, ROOT
 from tests.support.process import exit_with_parent
 
+pytestmark = pytest.mark.slow  # starts many processes
+
 SERVICE = """
 import os
 import time

@@ -36,6 +36,8 @@ from tests.support.driving import done
 from tests.support.manual import BLOCK, ROOT
 from tests.support.shop import FAST_JOIN_SETTINGS
 
+pytestmark = pytest.mark.slow  # starts many processes
+
 DOCUMENTED_URI = "mongodb://localhost:27017/shop?replicaSet=rs0&socketTimeoutMS=10000"
 RECIPES = {
     title: text

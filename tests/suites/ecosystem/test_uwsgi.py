@@ -17,6 +17,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow  # starts many processes
+
 SHOP = Path(__file__).with_name("uwsgi_shop.py")
 WORKERS = 4
 ORDERS = 40  # a multiple of the number of threads

@@ -8,6 +8,8 @@ from tests.support.service import service, whole_batches
 
 __all__ = ["api", "service", "short_heartbeats", "whole_batches"]
 
+pytestmark = pytest.mark.slow  # makes hundreds of calls
+
 
 @pytest.mark.usefixtures("whole_batches")
 @pytest.mark.parametrize("seed", seeds(2))

@@ -26,6 +26,8 @@ from tests.suites.equivalence.programs import CORRECT, RETRIED
 from tests.support import Fault, Proxy, random_name
 from tests.support.driving import Api, done
 
+pytestmark = pytest.mark.slow  # makes hundreds of calls
+
 
 class Runs:
     """Creates runs, each with its own client and collection, and injects their faults."""

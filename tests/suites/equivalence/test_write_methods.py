@@ -33,6 +33,8 @@ from tests.support import random_name
 from tests.support.driving import Api, done
 from tests.support.service import Service
 
+pytestmark = pytest.mark.slow  # makes hundreds of calls
+
 TXN_NUMBER = b"\x12txnNumber\x00"  # the name of a 64-bit integer in BSON
 
 

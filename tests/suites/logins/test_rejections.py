@@ -20,7 +20,11 @@ from saferetry.errors import AutoReconnect, OperationFailure, SafeRetryError
 from tests.support import eventually, fail_command
 from tests.support.clock import shorten_backoff
 
-pytestmark = [pytest.mark.server, pytest.mark.xdist_group("logins")]
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.xdist_group("logins"),
+    pytest.mark.slow,  # starts and stops many consumers
+]
 
 PATIENCE = "saferetry._runtime.login_watch._PATIENCE"
 WRITES = ["insert", "update", "findAndModify"]

@@ -23,7 +23,11 @@ from tests.support.topic_reader import read_to_end
 RESTARTS = int(os.environ.get("RESTARTS") or 1)
 SPARE_RESTARTS = 8  # the primary can have its keys before any write arrives
 
-pytestmark = [pytest.mark.apache_kafka, pytest.mark.timeout(300 + 120 * RESTARTS)]
+pytestmark = [
+    pytest.mark.apache_kafka,
+    pytest.mark.timeout(300 + 120 * RESTARTS),
+    pytest.mark.slow,  # starts a replica set of three, or restarts a server
+]
 
 
 @pytest.fixture(scope="module")

@@ -31,7 +31,10 @@ from tests.suites.never_worse.operations import COLLECTION, OPERATIONS
 from tests.support import random_name
 from tests.support.sessions import abort_transactions
 
-pytestmark = pytest.mark.real_time
+pytestmark = [
+    pytest.mark.real_time,
+    pytest.mark.slow,  # makes hundreds of calls
+]
 
 SAMPLE_STRIDE = 17  # a prime, so that it falls on other operations for each connection
 RUNNERS = ["sync", "async"]

@@ -11,6 +11,8 @@ from tests.suites.rollback.site import LAGGING, on_replica_set, through_mongos
 from tests.support.driving import done
 from tests.support.handlers import HandlerError
 
+pytestmark = pytest.mark.slow  # starts a replica set of three, or restarts a server
+
 OPEN, CANCELLED, SHIPPED = 0, -1, 1
 
 

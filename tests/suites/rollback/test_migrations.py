@@ -10,7 +10,11 @@ from pymongo.errors import OperationFailure
 from saferetry._cli.doctor import examine
 from tests.support import PATIENCE, eventually, random_name
 
-pytestmark = [pytest.mark.server, pytest.mark.xdist_group("rollback")]
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.xdist_group("rollback"),
+    pytest.mark.slow,  # starts a replica set of three, or restarts a server
+]
 
 BEFORE_CRITICAL_SECTION = "moveChunkHangAtStep4"
 # The seconds for which the migration gets to finish during the lag. Where it does, it takes a few.

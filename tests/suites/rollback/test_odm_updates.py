@@ -12,7 +12,11 @@ from tests.support import Proxy
 from tests.support.rollback import RollbackSet
 from tests.support.service import sync_only
 
-pytestmark = [on_replica_set, sync_only]
+pytestmark = [
+    on_replica_set,
+    sync_only,
+    pytest.mark.slow,  # starts a replica set of three, or restarts a server
+]
 odms = pytest.mark.parametrize("odm", ["django", "mongoengine"])
 
 

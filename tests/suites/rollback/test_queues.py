@@ -14,7 +14,10 @@ from tests.support.service import async_only, sync_only
 
 __all__ = ["endless_turns"]
 
-pytestmark = pytest.mark.usefixtures("endless_turns")
+pytestmark = [
+    pytest.mark.usefixtures("endless_turns"),
+    pytest.mark.slow,  # starts a replica set of three, or restarts a server
+]
 
 COUNTER = {"_id": LAGGING}
 

@@ -11,6 +11,8 @@ from tests.support.handlers import HandlerError
 from tests.support.service import sync_only
 from tests.support.shop import Shop
 
+pytestmark = pytest.mark.slow  # starts a replica set of three, or restarts a server
+
 
 @on_replica_set
 @sync_only

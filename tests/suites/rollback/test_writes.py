@@ -10,6 +10,8 @@ from tests.suites.rollback.site import LAGGING, on_replica_set, through_mongos
 from tests.support.driving import done
 from tests.support.failpoints import hold_updates
 
+pytestmark = pytest.mark.slow  # starts a replica set of three, or restarts a server
+
 
 def assignments(values, field="n"):
     return [UpdateOne({"_id": key}, {"$set": {field: n}}, upsert=True) for key, n in values]

@@ -1,9 +1,12 @@
 """A polled batch whose writes span both shards."""
 
+import pytest
 from pymongo import UpdateOne
 
 from saferetry.testing import make_message
 from tests.support.driving import done
+
+pytestmark = pytest.mark.slow  # keeps a sharded cluster busy, or waits for it
 
 
 async def test_overlapping_batches_apply_each_message_once_through_lost_commits(service, shard):

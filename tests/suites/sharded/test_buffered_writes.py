@@ -8,7 +8,10 @@ from tests.support.service import sync_only, whole_batches
 
 __all__ = ["whole_batches"]
 
-pytestmark = pytest.mark.usefixtures("whole_batches")
+pytestmark = [
+    pytest.mark.usefixtures("whole_batches"),
+    pytest.mark.slow,  # keeps a sharded cluster busy, or waits for it
+]
 
 
 @pytest.mark.parametrize("seed", seeds(1))

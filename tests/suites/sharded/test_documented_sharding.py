@@ -11,6 +11,8 @@ from saferetry._consumer.offsets.store import OffsetMovedError, OffsetStore, off
 from tests.support.driving import done
 from tests.support.service import sync_only
 
+pytestmark = pytest.mark.slow  # keeps a sharded cluster busy, or waits for it
+
 PAGE = (Path(__file__).parents[3] / "docs/sharded-clusters.md").read_text(encoding="utf-8")
 
 

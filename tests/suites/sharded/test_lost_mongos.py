@@ -15,6 +15,8 @@ from tests.support.proxy import Fault
 from tests.support.service import async_only, sync_only
 from tests.support.sessions import open_transactions
 
+pytestmark = pytest.mark.slow  # keeps a sharded cluster busy, or waits for it
+
 ON_A = {"_id": 1, "k": 1}
 ON_B = {"_id": 2, "k": 200}
 INCREMENT = {"$inc": {"n": 1}}

@@ -18,6 +18,8 @@ from tests.support.store import short_backoff
 
 __all__ = ["short_backoff"]
 
+pytestmark = pytest.mark.slow  # keeps a sharded cluster busy, or waits for it
+
 REORDERED = "may have taken effect.*overwritten a later one"
 ON_A, ALSO_ON_A, ON_B = 1, 2, 101
 

@@ -12,6 +12,8 @@ from pymongo.errors import BulkWriteError, DuplicateKeyError
 from tests.support.driving import done
 from tests.support.failpoints import failpoint
 
+pytestmark = pytest.mark.slow  # keeps a sharded cluster busy, or waits for it
+
 STATEMENTS: dict[str, Callable[[Any], Any]] = {
     "find": lambda c: c.find({"k": {"$in": [1, 101]}}).to_list(),
     "several batches": lambda c: c.find().to_list(),

@@ -31,7 +31,10 @@ from tests.support import PATIENCE, CommandLog
 
 __all__ = ["site"]
 
-pytestmark = pytest.mark.server
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.slow,  # keeps a sharded cluster busy, or waits for it
+]
 
 SOCKET_TIMEOUT = 1.0  # seconds
 PATIENCE_MS = int(1000 * PATIENCE)

@@ -39,7 +39,10 @@ from tests.support import CommandLog, eventually
 
 __all__ = ["site"]
 
-pytestmark = pytest.mark.server
+pytestmark = [
+    pytest.mark.server,
+    pytest.mark.slow,  # keeps a sharded cluster busy, or waits for it
+]
 
 TRIES = 4
 # As with the recommended settings, a write's retry budget is less than three socket timeouts.

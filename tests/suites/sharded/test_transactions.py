@@ -16,6 +16,8 @@ from tests.support.handlers import HandlerError
 
 __all__ = ["processes"]
 
+pytestmark = pytest.mark.slow  # keeps a sharded cluster busy, or waits for it
+
 ON_A = {"_id": 1, "k": 1}
 ON_B = {"_id": 2, "k": 200}
 INCREMENT = {"$inc": {"n": 1}}
