@@ -74,6 +74,19 @@ async def test_repeat_is_sent_whole_once_the_copy_has_ended(
     assert not abandoned.copies
 
 
+async def test_update_by_id_is_waited_for_although_its_resend_was_answered(store):
+    """The resend waits for the first send's session, until the server stops it at its limit."""
+    add_tag = {"_id": 1}, {"$addToSet": {"tags": "sale"}}
+    orders = store.orders(socketTimeoutMS=500, retry_ms=1)
+    with hold_updates(store.admin, orders.full_name):
+        with pytest.raises(NetworkTimeout):
+            await done(orders.update_many(*add_tag))
+        sends = store.log.sends("update")
+        with pytest.raises(NetworkTimeout, match="waiting for an earlier copy"):
+            await done(orders.update_many(*add_tag))
+    assert store.log.sends("update") == sends
+
+
 async def test_wait_has_no_limit_without_a_socket_timeout(store, driven_clock, monkeypatch):
     def wait_a_minute(_seconds):
         assert store.log.sends("update") == 1
