@@ -35,7 +35,7 @@ from tests.support.manual import BLOCK, ROOT
 
 _BLOCKS = BLOCK.findall((ROOT / "docs/existing-consumer.md").read_text(encoding="utf-8"))
 _FRAMEWORK_BLOCKS = BLOCK.findall((ROOT / "docs/frameworks.md").read_text(encoding="utf-8"))
-PROGRAMS = {title: text for language, title, text in _BLOCKS if language == "python"}
+PROGRAMS = {title: text for language, title, text in _BLOCKS if language == "python" and title}
 PROGRAMS |= {title: text for _, title, text in _FRAMEWORK_BLOCKS if title.startswith("faststream")}
 # These cannot run alone.
 THREAD_RECIPE = PROGRAMS.pop("consumer_thread.py")
