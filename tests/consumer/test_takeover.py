@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from unittest import mock
 
 import pytest
-from confluent_kafka import Consumer
+from confluent_kafka import Consumer, TopicPartition
 
 import saferetry
 from saferetry._base.steps import run
@@ -204,6 +204,26 @@ def test_a_namesakes_records_count_only_after_a_loop_in_the_same_group(shop, is_
         loop.commit(messages[1], asynchronous=False)
     shop.consume(worker(shop))
     assert_applied_once(shop)
+
+
+def test_a_namesakes_records_do_not_count_after_a_tool_has_set_a_workers_offset(shop):
+    shop.produce([0])
+    shop.consume(worker(shop))
+    shop.produce([1, 2, 3])
+    messages = shop.read(shop.name, 4)
+    app = shop.app()
+    with mock.patch.dict("saferetry._identity.names._owners", clear=True):
+
+        @app.once()
+        def add(message):
+            app.client[shop.db.name].audit.insert_one({"value": message.value().decode()})
+
+        for message in messages:
+            add(message)
+    with Consumer({"bootstrap.servers": shop.kafka.address, "group.id": shop.name}) as tool:
+        tool.commit(offsets=[TopicPartition(shop.name, 0, 1)], asynchronous=False)
+    shop.consume(worker(shop))
+    assert shop.effects == ["0", "1", "2", "3"]
 
 
 def test_a_list_that_is_retried_grows_by_messages_that_arrive_later(shop):
