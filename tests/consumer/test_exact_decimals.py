@@ -161,6 +161,18 @@ def test_a_union_beside_a_long_number_is_read_as_from_json(union, text):
     )
 
 
+def test_a_long_number_that_a_union_takes_as_a_float_fails_no_message():
+    payload = '[19.989999999999998, "1.5", "2024-02-29T12:00:00Z"]'
+    annotation = tuple[Decimal | float, Decimal, dt.datetime | str]
+    noon = dt.datetime(2024, 2, 29, 12, tzinfo=dt.UTC)
+    assert consume(annotation, payload) == (19.99, Decimal("1.5"), noon)
+
+
+def test_a_number_keeps_its_digits_if_a_string_beside_it_has_the_same():
+    annotation = tuple[Decimal, Decimal | str]
+    assert consume(annotation, f'[{LARGE}, "{LARGE}"]') == (Decimal(LARGE), Decimal(LARGE))
+
+
 def test_the_message_fails_if_the_digits_would_change_another_field():
     def from_german(given):
         return given.replace(".", "").replace(",", ".") if isinstance(given, str) else given
