@@ -9,12 +9,13 @@ from types import SimpleNamespace
 import pytest
 from django.utils.functional import SimpleLazyObject
 
-from saferetry import App
+from saferetry import App, MongoClient
 from saferetry.errors import KeyReusedError
 from saferetry.testing import MockClient, make_message
 from tests.support import random_name
 from tests.support.driving import done
 from tests.support.manual import BLOCK, ROOT
+from tests.support.mongod import Mongod
 from tests.support.service import sync_only
 
 
@@ -92,6 +93,40 @@ def test_tenants_with_records_of_their_own_may_use_the_same_keys(pack, caplog):
         tenant.bill(pack(message(0)))
     assert [tenant.invoices.count_documents({}) for tenant in tenants] == [1, 1, 1]
     assert warnings(caplog) == []
+
+
+class Biller:
+    """A tenant with a client and an app of its own."""
+
+    def __init__(self, app_name, client, database, collection):
+        self.invoices = client[database][collection]
+
+        @App(app_name, client, database=database).once(key="month")
+        def bill(month):
+            self.invoices.insert_one({"month": month})
+
+        self.bill = bill
+
+
+def test_a_tenant_on_another_cluster_may_use_the_same_keys(mongod, database_name):
+    app_name = random_name("app")
+    with Mongod() as other, MongoClient(mongod.uri) as first, MongoClient(other.uri) as second:
+        north = Biller(app_name, first, database_name, "north")
+        south = Biller(app_name, second, database_name, "south")
+        for tenant in (north, south, north):
+            tenant.bill("January")
+            tenant.bill("February")
+        assert [each.invoices.count_documents({}) for each in (north, south)] == [2, 2]
+
+
+def test_an_object_with_another_client_of_the_cluster_is_refused(mongod, database_name):
+    app_name = random_name("app")
+    with MongoClient(mongod.uri) as first, MongoClient(mongod.uri) as second:
+        north = Biller(app_name, first, database_name, "north")
+        south = Biller(app_name, second, database_name, "south")
+        north.bill("January")
+        with pytest.raises(KeyReusedError):
+            south.bill("January")
 
 
 async def test_the_object_that_loses_a_race_is_refused(service):
