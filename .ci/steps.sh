@@ -6,6 +6,8 @@
 # The status with which a step says that it cannot run here. make never exits with it.
 NOT_RUN=77
 
+BIN=${VENV:-.venv}/bin
+
 step() { "$action" "$@"; }
 
 print_step() { printf '%-20s %s\n' "$1" "${*:2}"; }
@@ -53,7 +55,7 @@ run_steps() {
 with_history() {
   local commits commit
   make --silent mongod
-  commits=$("${VENV:-.venv}/bin/python" -c '
+  commits=$("$BIN/python" -c '
 from tests.compatibility.upgrade.releases import COMMITS
 print(*COMMITS.values())')
   for commit in $commits; do
@@ -63,4 +65,22 @@ print(*COMMITS.values())')
     fi
   done
   "$@"
+}
+
+# test_client [VARIABLE=VALUE...] runs the tests that depend most on the driver's version.
+test_client() {
+  make pytest WORKERS=2 "$@" PYTEST_ARGS="tests/test_client.py tests/driver tests/retry/test_lost_replies.py \
+tests/retry/test_explicit_sessions.py tests/transaction/test_replay.py tests/rerun/test_rerunner.py"
+}
+
+# test_rolling_deploy [VARIABLE=VALUE...] runs the last release beside this one, a downgrade, and the migration of markers.
+test_rolling_deploy() {
+  with_history make test-kafka MARKS=history WORKERS=3 PYTEST_ARGS=tests/compatibility/upgrade "$@"
+}
+
+# on_python VERSION ARGUMENT... runs make on a Python from conda-forge. Each keeps its environment in .out/venv-VERSION.
+on_python() {
+  local version=$1 python=.out/python-$1/bin/python
+  shift
+  make "$python" && make --keep-going "$@" PYTHON="$python" VENV=".out/venv-$version"
 }

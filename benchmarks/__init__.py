@@ -1,1 +1,1 @@
-"""Benchmarks of saferetry relative to plain PyMongo: `make bench`."""
+"""Benchmarks of saferetry relative to plain PyMongo: `make run PROGRAM=benchmarks.NAME`."""

@@ -1,4 +1,4 @@
-"""A pytest plugin that checks the installation, and makes plain `pytest` run `make test`'s tests.
+"""A pytest plugin that checks the installation, and chooses the tests that run by default.
 
 It loads before conftest.py, so it imports only the standard library and what pytest itself needs.
 """
@@ -21,8 +21,8 @@ from packaging.requirements import Requirement
 ROOT = Path(__file__).parents[1]
 INSTALL_COMMAND = "pip install -r requirements-dev.txt"
 
-# The selection and the workers of `make test`.
-DEFAULT_MARKS = "not (slow or real_time) and (not slice and (both_runners or not async_twin))"
+# make has no selection of its own, so `make pytest` and `make test` get this one too.
+DEFAULT_MARKS = "not (slow or real_time or slice) and (both_runners or not async_twin)"
 DEFAULT_WORKERS = 6
 
 _LEFT_OUT = (

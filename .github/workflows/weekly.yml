@@ -82,4 +82,4 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.14"
-      - run: make test-client MONGODB=8.0 PYMONGO=next NEXT_PYMONGO=git+https://github.com/mongodb/mongo-python-driver
+      - run: make long-suites STEPS=next-pymongo NEXT_PYMONGO=git+https://github.com/mongodb/mongo-python-driver

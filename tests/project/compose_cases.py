@@ -1,4 +1,6 @@
-"""The compose files of docs/replica-set.md, run without Docker. `make compose` provides mongosh.
+"""The compose files of docs/replica-set.md, run without Docker.
+
+`make long-suites STEPS=compose` provides mongosh.
 
 A script stands in for the image's entry point, and a proxy on another port for the name by which
 another container reaches the server.
@@ -54,7 +56,7 @@ class Container:
         for name in ("bin", "configdb", "db"):
             (folder / name).mkdir()
         mongod, mongosh = find_mongod(), shutil.which("mongosh")
-        assert mongosh, "mongosh is not on the PATH: run `make compose`"
+        assert mongosh, "mongosh is not on the PATH: run `make long-suites STEPS=compose`"
         libraries = library_environment(mongod)["LD_LIBRARY_PATH"]
         values = {
             "libraries": shlex.quote(f"LD_LIBRARY_PATH={libraries}"),

@@ -1,4 +1,6 @@
-"""pip, uv and Poetry install saferetry into a new project. `make installers` provides them.
+"""pip, uv and Poetry install saferetry into a new project.
+
+`make release-check STEPS=installers` provides them.
 
 The git URL names this repository, so it installs the last commit.
 """

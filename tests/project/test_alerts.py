@@ -1,4 +1,4 @@
-"""The example's alert rules agree with the exporter and the runbook. `make alerts` runs them."""
+"""The example's alerts agree with the exporter and the runbook. `.ci/run alerts` runs them."""
 
 import re
 import shlex

@@ -1,8 +1,14 @@
-"""The runner of the steps of CI and of the release check hides no failure."""
+"""The runner of the steps in .ci/ hides no failure, and the steps name only what exists."""
 
 import re
 import subprocess
-from pathlib import Path
+from importlib.util import find_spec
+
+from saferetry._demo.binaries import RELEASES
+from tests.support.manual import ROOT
+
+MAKEFILE = (ROOT / "Makefile").read_text()
+SCRIPTS = "".join(file.read_text() for file in (ROOT / ".ci").iterdir())
 
 SCRIPT = """
 set -uo pipefail
@@ -21,7 +27,7 @@ def run(*names):
     """Return the exit status, and the outcome of each step in the closing table."""
     process = subprocess.run(
         ["bash", "-c", SCRIPT, "script", *names],
-        cwd=Path(__file__).parents[2],
+        cwd=ROOT,
         capture_output=True,
         text=True,
         check=False,
@@ -40,3 +46,19 @@ def test_named_step_runs_alone():
 
 def test_unknown_name_is_refused_before_any_step_runs():
     assert run("third", "fir") == (2, {})
+
+
+def test_programs_and_tests_of_the_steps_exist():
+    """Most steps run rarely, so a moved file would otherwise be noticed late."""
+    programs = re.findall(r"\btests(?:\.\w+)+", SCRIPTS)
+    paths = re.findall(r"\btests/[\w/*.]+", SCRIPTS)
+    assert programs
+    assert paths
+    assert [name for name in programs if find_spec(name) is None] == []
+    assert [path for path in paths if not list(ROOT.glob(path))] == []
+
+
+def test_runs_on_every_server_cover_the_pinned_series():
+    series = " ".join(RELEASES)
+    assert f"VERSIONS ?= {series}\n" in MAKEFILE
+    assert f"${{VERSIONS:-{series}}}" in SCRIPTS

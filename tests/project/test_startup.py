@@ -11,7 +11,7 @@ import tempfile
 import pytest
 
 from tests import startup
-from tests.startup import DEFAULT_MARKS, DEFAULT_WORKERS, INSTALL_COMMAND, ROOT, requirements
+from tests.startup import DEFAULT_WORKERS, INSTALL_COMMAND, ROOT, requirements
 
 SAMPLES = """
 import pytest
@@ -101,10 +101,8 @@ def test_path_or_marker_replaces_the_defaults(project, folder, arguments, expect
     assert "Left out" not in run.stdout
 
 
-def test_defaults_are_those_of_make_test():
-    variables = dict(re.findall(r"^(\w+) \?= (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE))
-    assert "not ({LEFT_OUT}) and ({MARKS})".format(**variables) == DEFAULT_MARKS
-    assert int(variables["WORKERS"]) == DEFAULT_WORKERS
+def test_make_has_the_same_number_of_workers():
+    assert f"\nWORKERS ?= {DEFAULT_WORKERS}\n" in (ROOT / "Makefile").read_text()
 
 
 @pytest.mark.parametrize("arguments", [[], ["tests/test_samples.py"]], ids=["plain", "file"])

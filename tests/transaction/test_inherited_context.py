@@ -1,6 +1,6 @@
 """A thread that is merely started during a call is no part of it, whichever Python runs it.
 
-Threads inherit their starter's context on free-threaded Python 3.14, which `make test-python` uses.
+Threads inherit their starter's context on free-threaded Python 3.14, which the long suites use.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A quick part of the model. `make model` runs 300,000 cases."""
+"""A quick part of the model. `make long-suites STEPS=model` runs 300,000 cases."""
 
 from collections import Counter
 

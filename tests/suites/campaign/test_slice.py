@@ -1,4 +1,4 @@
-"""Short versions of `make campaign` and `make soak`."""
+"""Short versions of the long suites `campaign` and `soak-client`."""
 
 from __future__ import annotations
 

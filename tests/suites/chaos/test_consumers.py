@@ -1,4 +1,4 @@
-"""A slice of `make chaos`, with all its faults, and checks that it would notice damage."""
+"""A slice of the step `chaos`, with all its faults, and checks that it would notice damage."""
 
 import sys
 from collections import Counter

@@ -1,4 +1,4 @@
-"""A slice of `make chaos-outbox`, and a check that it would notice damage."""
+"""A slice of the long suite `chaos-outbox`, and a check that it would notice damage."""
 
 from collections import Counter
 from functools import partial

@@ -1,4 +1,4 @@
-"""A slice of `make chaos-lag`."""
+"""A slice of the long suite `chaos-lag`."""
 
 import pytest
 

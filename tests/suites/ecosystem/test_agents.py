@@ -1,6 +1,6 @@
 """A worker beside the real ddtrace, OpenTelemetry and Sentry, whose exporters reach only a stub.
 
-The agents are installed outside the path (`make agents`), where no other test can load them.
+`make test-kafka` installs the agents outside the path, where no other test can load them.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ def agent_settings(collector: Collector) -> dict[str, str]:
 def test_letters_and_the_outbox_are_delivered_and_one_trace_continues(
     shop, mongod, collector, agent, order
 ):
-    assert AGENTS.is_dir(), "run `make agents`"
+    assert AGENTS.is_dir(), "run `make test-kafka`, which installs the agents"
     if agent == "sentry":
         name, context = "sentry-trace", f"{TRACE}-{PARENT}-1"
     else:

@@ -473,7 +473,7 @@ async def test_motor_applies_each_write_once_and_is_refused_by_an_app(shop):
 
 def test_quix_streams_stores_each_row_of_an_expanded_message_once(shop, monkeypatch):
     # Quix Streams needs an older confluent-kafka than the other tests, so stand-ins replace it.
-    # `make test-frameworks` runs the whole program on the real one.
+    # The long suite `frameworks` runs the whole program on the real one.
     monkeypatch.setitem(sys.modules, "quixstreams", SimpleNamespace(Application=None))
     monkeypatch.setitem(sys.modules, "quixstreams.sinks", SimpleNamespace(BaseSink=object))
     recipe = importlib.import_module("quix_shop")

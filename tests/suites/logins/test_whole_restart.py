@@ -2,7 +2,7 @@
 
 No failpoint is involved. For a moment after such a restart, the members cannot check the signature
 of a client's cluster time, and answer an ordinary user with `KeyNotFound`. Each test prints how
-often it has met that error. `make restarts` repeats the restarts, through the variable RESTARTS.
+often it has met that error. The long suites repeat the restarts, through the variable RESTARTS.
 """
 
 import os

@@ -4,9 +4,9 @@ A document stays locked. The application tries a write four times, and then stor
 An `update_many` or `delete_many` cannot be stopped, so its four tries leave one copy.
 
 Each kind of write runs on a replica set and through mongos, plain and in a handler, with a socket
-timeout and with a deadline. `make test-slow` runs the plain writes with a socket timeout. `make
-tables` runs the other cells, which need an idle machine. The known exception is a plain write
-without the shard key, which can outlive its call.
+timeout and with a deadline. `make test-slow` runs the plain writes with a socket timeout. The long
+suite `tables` runs the other cells, which need an idle machine. The known exception is a plain
+write without the shard key, which can outlive its call.
 
 When many writes are blocked, MongoDB 8.3 stops some of them up to half a second before their
 `maxTimeMS`. A call that raises early therefore fails the table only if its copy is still running.

@@ -1,4 +1,4 @@
-"""A short version of `make rollbacks`."""
+"""A short version of the long suite `rollbacks`."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A minute of `make soak-worker`, which finds a large leak, and tests of its arithmetic."""
+"""A minute of the long suite `soak`, which finds a large leak, and tests of its arithmetic."""
 
 from __future__ import annotations
 
