@@ -7,7 +7,6 @@ result can be reached in no other way.
 from __future__ import annotations
 
 from collections.abc import Callable
-from types import CellType
 from typing import Any
 
 
@@ -21,9 +20,5 @@ def captured(function: Callable[..., Any], name: str) -> Any:
 
 def rebind(function: Callable[..., Any], name: str, value: object) -> None:
     """Assign to a captured variable, for the function and for the frame that created it."""
-    cells_of(function)[name].cell_contents = value
-
-
-def cells_of(function: Callable[..., Any]) -> dict[str, CellType]:
-    """Return the cell of each captured variable, by its name."""
-    return dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+    cells = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+    cells[name].cell_contents = value
