@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import json
 import logging
 import os
@@ -16,21 +15,20 @@ from dataclasses import fields
 from pathlib import Path
 from typing import get_args
 
-import httpx
 import pytest
 
 from saferetry import Settings, errors, events
 from saferetry._demo import demo
-from saferetry._demo.ports import reserve_port
 from tests.conftest import RawClient
 from tests.support import Mongod, eventually
 from tests.support.broker import Broker
 from tests.support.manual import BLOCK, ROOT
 
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
-# The tutorial needs two terminals, and has its own test.
+# These need several terminals, and have their own tests.
+WALKTHROUGHS = ("tutorial.md", "endpoint.md")
 PAGES_WITH_EXAMPLES = [
-    page for page in PAGES if "```python" in page.read_text() and page.name != "tutorial.md"
+    page for page in PAGES if "```python" in page.read_text() and page.name not in WALKTHROUGHS
 ]
 REFERENCE = (ROOT / "docs/reference.md").read_text(encoding="utf-8")
 API = (ROOT / "docs/api.md").read_text(encoding="utf-8")
@@ -43,21 +41,6 @@ CITED_PATH = re.compile(r"(?<![\w/])(?:\.\./)*(docs/[\w/-]+\.md)(?:#([\w-]+))?")
 CITED_TITLE = re.compile(r'"([^"\n]+)" in the manual|manual\'s (?:page|section) "([^"\n]+)"')
 
 
-def post_like_curl(*words: str) -> str:
-    """Send the request of a curl command, because not every machine has curl."""
-    parser = argparse.ArgumentParser()
-    parser.add_argument("-H", dest="headers", action="append", default=[])
-    parser.add_argument("-d", dest="form", required=True)
-    parser.add_argument("url")
-    request = parser.parse_args(words)
-    headers = dict(header.split(": ") for header in request.headers)
-    form = dict(httpx.QueryParams(request.form))
-    try:
-        return httpx.post(f"http://{request.url}", headers=headers, data=form, trust_env=False).text
-    except httpx.TransportError:  # the server is still starting, and the caller retries
-        return ""
-
-
 class ExampleRunner:
     """Runs the code blocks of one page in a temporary folder.
 
@@ -66,7 +49,7 @@ class ExampleRunner:
     An `sh` block is run if it is a `saferetry run` of a saved module. Other blocks are not run.
     """
 
-    def __init__(self, folder: Path, port: int, admin: RawClient, kafka: Broker) -> None:
+    def __init__(self, folder: Path, admin: RawClient, kafka: Broker) -> None:
         self._folder = folder
         self._admin = admin
         self._kafka = kafka
@@ -74,7 +57,6 @@ class ExampleRunner:
         self._environment = {
             **os.environ,
             "PATH": path,
-            "FLASK_RUN_PORT": str(port),
             "SAFERETRY_KAFKA_SESSION_TIMEOUT_MS": "2000",
             "SAFERETRY_KAFKA_HEARTBEAT_INTERVAL_MS": "500",
         }
@@ -101,8 +83,6 @@ class ExampleRunner:
                     query(*json.loads(f"[{arguments}]"))
 
     def _run(self, *command: str) -> str:
-        if command[0] == "curl":
-            return post_like_curl(*command[1:])
         process = subprocess.run(
             command,
             cwd=self._folder,
@@ -152,7 +132,6 @@ def test_examples_behave_as_documented(
     page: Path, tmp_path: Path, mongod: Mongod, admin: RawClient
 ) -> None:
     admin.drop_database("shop")
-    port = reserve_port()
     text = page.read_text(encoding="utf-8")
     with Broker() as kafka, ExitStack() as background:
         fast_join_settings = {
@@ -161,9 +140,8 @@ def test_examples_behave_as_documented(
             "heartbeat.interval.ms": 500,
         }
         text = text.replace("localhost:27017", f"127.0.0.1:{mongod.port}")
-        text = text.replace("localhost:5000", f"127.0.0.1:{port}")
         text = text.replace('"localhost:9092"', repr(fast_join_settings))
-        ExampleRunner(tmp_path, port, admin, kafka).run_page(text, background)
+        ExampleRunner(tmp_path, admin, kafka).run_page(text, background)
 
 
 def test_the_readmes_examples_can_be_run_again(tmp_path, mongod, admin):
@@ -171,7 +149,7 @@ def test_the_readmes_examples_can_be_run_again(tmp_path, mongod, admin):
     text = (ROOT / "README.md").read_text(encoding="utf-8")
     text = text.replace("localhost:27017", f"127.0.0.1:{mongod.port}")
     with ExitStack() as background:
-        ExampleRunner(tmp_path, 0, admin, kafka=None).run_page(text * 2, background)
+        ExampleRunner(tmp_path, admin, kafka=None).run_page(text * 2, background)
     assert admin.shop.ledger.count_documents({}) == 2
 
 

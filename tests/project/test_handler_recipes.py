@@ -222,7 +222,7 @@ def test_only_a_common_write_keeps_two_calls_from_overselling(shop, stored, titl
 
 @pytest.fixture
 def recipe(load):
-    blocks = blocks_of("existing-application.md")
+    blocks = blocks_in(RULES)
     return lambda name: load(name, blocks[f"{name}.py"])
 
 

@@ -9,8 +9,9 @@ from tests.support.manual import BLOCK
 
 pytestmark = pytest.mark.slow  # starts many processes
 
-PAGE = (ROOT / "docs/rerun-tests.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/testing.md").read_text(encoding="utf-8")
 RULES = (ROOT / "docs/handler-rules.md").read_text(encoding="utf-8")
+ROW = re.compile(r"^\| \[(.+?)\]\((\S+)\) \| (\w+)(.*) \|$", re.MULTILINE)
 COUNTING = "Write a shared document before you count"
 
 # For each rule, the body of a test that only calls its examples, and asserts nothing.
@@ -78,11 +79,12 @@ def test_each_example_of_the_rules_has_the_documented_result(save, tmp_path):
         {rule: result_of(f"{title}{number}") for number, rule in enumerate(rules)}
         for title in ("Wrong", "Right")
     )
-    assert wrong == dict(re.findall(r"^\| \[(.+?)\]\S+ \| \*\*(\w+)", PAGE, re.MULTILINE))
+    assert wrong == {rule: result for rule, _, result, _ in ROW.findall(PAGE)}
     assert right == dict.fromkeys(rules, "Missed") | {COUNTING: "Listed"}
     assert len(re.findall(r"Right\d+\.py:", run.summary)) == 1
-    for rule, link in re.findall(r"\[(.+?)\]\((\S+)\) \| \*\*Fails\*\*(?!, as in any run)", PAGE):
-        assert f"See saferetry's docs/{link}" in run.failures[f"test_Wrong{rules.index(rule)}"]
+    for rule, link, result, remark in ROW.findall(PAGE):
+        if result == "Fails" and remark != ", as in any run":
+            assert f"See saferetry's docs/{link}" in run.failures[f"test_Wrong{rules.index(rule)}"]
 
 
 @pytest.fixture

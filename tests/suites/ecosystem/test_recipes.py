@@ -124,24 +124,6 @@ async def test_flask_pymongo(shop: Shop) -> None:
             recipe.mongo.db.orders.find_one_or_404({"item": "pen"})
 
 
-def test_the_first_endpoint_refuses_an_empty_or_missing_key(shop: Shop) -> None:
-    page = (ROOT / "docs/idempotent-handlers.md").read_text()
-    (source,) = (text for _, title, text in BLOCK.findall(page) if title == "shop.py")
-    source = source.replace(DOCUMENTED_URI, shop.uri)
-    program = {"__name__": "shop"}
-    exec(source.replace("client.shop.", f"client.{shop.db.name}."), program)
-
-    def post(user: str, key: str | None) -> int:
-        headers = {"User": user} if key is None else {"User": user, "Idempotency-Key": key}
-        browser = program["app"].test_client()
-        return browser.post("/orders/7/refund", data={"amount": 20}, headers=headers).status_code
-
-    with program["client"]:
-        assert [post("ann", ""), post("ann", None)] == [400, 400]
-        assert [post("ann", "a/b"), post("ann", "a/b"), post("ann/a", "b")] == [200, 200, 200]
-    assert shop.db.refunds.count_documents({}) == 2
-
-
 def test_django(shop: Shop, tmp_path: Path) -> None:
     """In a process of its own, because Django's settings are global."""
     shutil.copy(Path(__file__).with_name("django_cases.py"), tmp_path)

@@ -1,4 +1,4 @@
-"""The service after the steps of docs/existing-application.md."""
+"""The service after the steps of docs/handler-rules.md#protect-an-existing-application."""
 
 import os
 
