@@ -11,7 +11,7 @@ from pymongo.errors import AutoReconnect, BulkWriteError
 from saferetry.errors import RetryRefusedError
 from tests.support import Fault
 
-PAGE = Path(__file__).parents[2] / "docs" / "advanced" / "repeated-writes.md"
+PAGE = Path(__file__).parents[2] / "docs" / "bulk-writes.md"
 INCREMENT = {"$inc": {"n": 1}}
 START = datetime(2026, 1, 1, tzinfo=UTC)
 DAY = timedelta(days=1)
