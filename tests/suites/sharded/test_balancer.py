@@ -3,12 +3,15 @@
 Each test expects the refusal on such a release only. CI runs the async twins on one.
 """
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 
 import pytest
+from bson import MaxKey, MinKey
 from pymongo.server_api import ServerApi
 
 from saferetry.errors import ConfigurationError
+from tests.support import eventually
 from tests.support.driving import done
 from tests.support.encryption import auto_encryption
 
@@ -50,6 +53,22 @@ def running_balancer(admin):
         admin.admin.command("balancerStop")
 
 
+@contextmanager
+def resharding(cluster, namespace):
+    """Start to reshard a collection, which takes five minutes, and abort that on exit."""
+    admin = cluster.admin
+    only_chunk = {"recipientShardId": "a", "min": {"k": MinKey()}, "max": {"k": MaxKey()}}
+    options = {"key": {"k": 1}, "_presetReshardedChunks": [only_chunk]}  # needs no sample of data
+    database = admin[namespace.partition(".")[0]]
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(admin.admin.command, "reshardCollection", namespace, **options)
+        eventually(lambda: "system.resharding" in str(database.list_collection_names()))
+        try:
+            yield
+        finally:
+            admin.admin.command("abortReshardCollection", namespace)
+
+
 async def test_a_balanced_collection_is_refused_until_its_balancing_is_disabled(
     service, handle, cluster, counters, is_unsafe, refused_if_unsafe
 ):
@@ -71,6 +90,20 @@ async def test_only_the_first_call_asks_and_other_databases_do_not_count(service
         await done(handle(key))
     assert service.stored() == [0, 1, 2]
     assert service.log.sends("buildInfo") == 1
+
+
+async def test_a_time_series_does_not_count(service, handle, admin, database_name):
+    options = {"key": {"meter": 1}, "timeseries": {"timeField": "at", "metaField": "meter"}}
+    admin.admin.command("shardCollection", f"{database_name}.readings", **options)
+    await done(handle(1))
+    assert service.stored() == [1]
+
+
+async def test_a_process_can_start_during_a_resharding(service, handle, cluster, counters):
+    cluster.disable_balancing(counters)
+    with resharding(cluster, counters):
+        await done(handle(1))
+    assert service.stored() == [1]
 
 
 @pytest.mark.usefixtures("counters")
