@@ -121,7 +121,7 @@ def test_message_that_reuses_an_idempotency_key_is_dead_lettered(shop: Shop) -> 
 def test_message_whose_replays_keep_diverging_is_dead_lettered(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("saferetry._idempotency.attempt._MAX_DIVERGED_REPLAYS", 2)
+    monkeypatch.setattr("saferetry._attempt.attempt._MAX_DIVERGED_REPLAYS", 2)
     shop.db.stock.insert_many({"_id": number} for number in range(100))
     shop.produce(["random", "plain"])
     app = shop.app()

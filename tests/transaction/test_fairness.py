@@ -68,7 +68,7 @@ def locked_for(service, driven_clock, monkeypatch):
 @pytest.fixture
 def short_periods(monkeypatch):
     """Shorten the warning's periods, and the pauses too, so that no pause can fill a period."""
-    monkeypatch.setattr("saferetry._idempotency.crowding._PERIOD", 1.0)
+    monkeypatch.setattr("saferetry._attempt.crowding._PERIOD", 1.0)
     shorten_backoff(monkeypatch, 1 / 16, "WRITE_CONFLICT")
 
 

@@ -103,7 +103,7 @@ async def test_inner_abort_undoes_a_nested_call_with_its_record(service, is_boun
 
 
 async def test_nothing_is_committed_that_rests_on_aborted_writes(service, monkeypatch):
-    monkeypatch.setattr("saferetry._idempotency.attempt._MAX_DIVERGED_REPLAYS", 2)
+    monkeypatch.setattr("saferetry._attempt.attempt._MAX_DIVERGED_REPLAYS", 2)
 
     @service.once()
     async def handle(key):

@@ -1,1 +1,1 @@
-"""Runs a handler in a transaction that also stores its idempotency record."""
+"""`@app.once`: runs a call until one transaction has committed its writes and its record."""

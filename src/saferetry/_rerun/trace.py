@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 
+from saferetry._attempt.model import UnitOfWork
 from saferetry._driver.types import Document
-from saferetry._idempotency.model import UnitOfWork
 from saferetry._rerun.findings import Write
 from saferetry._rerun.lines import LineFinder
 from saferetry._rerun.work import function_of

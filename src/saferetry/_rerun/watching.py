@@ -6,10 +6,10 @@ import functools
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
+from saferetry._attempt.observers import CallObserver, observers
 from saferetry._driver.operation import Operation
 from saferetry._driver.outside import may_write, targets_of, watch_operations
 from saferetry._driver.types import AnyClient
-from saferetry._idempotency.observers import CallObserver, observers
 from saferetry._transaction.base import Transaction
 
 _READ_COMMANDS = ("aggregate", "count", "distinct", "find")

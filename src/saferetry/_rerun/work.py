@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol, runtime_checkable
 
+from saferetry._attempt.model import Failed, UnitOfWork
+from saferetry._attempt.verdict import Verdict, decide
 from saferetry._idempotency.batch import BatchInvocation
 from saferetry._idempotency.handler import Handler
 from saferetry._idempotency.invocation import Fallback, Invocation
-from saferetry._idempotency.model import Failed, UnitOfWork
-from saferetry._idempotency.verdict import Verdict, decide
 
 
 @runtime_checkable

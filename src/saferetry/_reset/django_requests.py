@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from saferetry._base.objects import CONTAINERS, dict_of, is_cached_property
-from saferetry._idempotency.reset.envelopes import looks_like_service
-from saferetry._idempotency.reset.object_states import ObjectState, add_states
+from saferetry._reset.envelopes import looks_like_service
+from saferetry._reset.object_states import ObjectState, add_states
 from saferetry._values.models import is_instance, is_model
 
 _ATTRIBUTES = ("user", "_cached_user", "_acached_user", "session", "_messages")

@@ -1,0 +1,1 @@
+"""One attempt at a unit of work in a transaction, which handlers, topics and the outbox share."""
