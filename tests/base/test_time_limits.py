@@ -16,9 +16,9 @@ from saferetry._base.deadline import (
     time_left,
 )
 from saferetry._base.steps import run
-from saferetry._retry.deadlines.call_deadline import nested_deadline
-from saferetry._retry.deadlines.max_time import TimeLimit
-from saferetry._retry.deadlines.poll_share import PollSettings
+from saferetry._poll_budget.call_deadline import nested_deadline
+from saferetry._poll_budget.poll_share import PollSettings
+from saferetry._retry.max_time import TimeLimit
 from saferetry._transaction.budget import RetryBudget
 from saferetry.kafka import Budget, PollBudget
 

@@ -1,0 +1,1 @@
+"""Keeps the calls of one poll, with their retries, within Kafka's poll interval."""
