@@ -10,7 +10,7 @@ import pytest
 from pydantic_core import PydanticCustomError
 
 from saferetry import App, AsyncMongoClient, MongoClient, Settings, events
-from saferetry._base.error_details import reason_of
+from saferetry._error_details import reason_of
 from saferetry._transaction.context import current_transaction
 from saferetry.errors import ConfigurationError
 from saferetry.testing import MockClient

@@ -12,9 +12,9 @@ from pymongo.auth_oidc import OIDCCallback
 
 import saferetry
 from saferetry import App, AsyncMongoClient, MongoClient
-from saferetry._base.error_details import format_for_log
 from saferetry._base.logins import add_failure
 from saferetry._base.steps import Steps
+from saferetry._error_details import format_for_log
 from saferetry._runtime.blocking import step_runner_for
 from saferetry.errors import AutoReconnect, OperationFailure, SafeRetryError
 from tests.support import eventually, fail_command
