@@ -14,7 +14,7 @@ import pytest
 from saferetry import App, MongoClient
 from saferetry._cli.endpoints import serve_endpoints
 from saferetry._cli.logs import LogFormat, log_to_console
-from saferetry._demo.ports import reserve_port
+from saferetry._lab.ports import reserve_port
 from saferetry.errors import ConfigurationError
 from tests.cli.project import NO_KAFKA, NO_MONGODB, get, project
 from tests.support.broker import Broker

@@ -13,9 +13,9 @@ from saferetry import App
 from saferetry._base.steps import run as run_steps
 from saferetry._cli import status as command
 from saferetry._consumer.offsets.streak import FailureStreak
-from saferetry._demo.ports import reserve_port
 from saferetry._kafka import clients
 from saferetry._kafka.cluster import Cluster
+from saferetry._lab.ports import reserve_port
 from saferetry.errors import SafeRetryError
 from tests.cli.inspected import REFERENCE, async_client, expose
 from tests.cli.runner import run_cli

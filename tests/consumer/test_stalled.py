@@ -7,10 +7,10 @@ from confluent_kafka import KafkaError
 
 from saferetry._consumer.polling.membership import Membership
 from saferetry._consumer.polling.topic_watch import TopicReplacedError, TopicWatch
-from saferetry._demo.ports import reserve_port
 from saferetry._kafka import clients
 from saferetry._kafka.config import KafkaConfig
 from saferetry._kafka.errors import TokenUnavailableError
+from saferetry._lab.ports import reserve_port
 from saferetry._runtime.status import StatusReporter
 from tests.consumer.waiting import both_apis, impatient, pauses, troubled_app
 from tests.support import eventually, fail_command

@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from saferetry._consumer.processing.dead_letters import DeadLetterProducer
-from saferetry._demo.ports import reserve_port
+from saferetry._lab.ports import reserve_port
 from saferetry._transaction.transaction import ServerTransaction
 from saferetry.errors import SafeRetryError
 from tests.consumer.waiting import both_apis, impatient, pauses, troubled_app

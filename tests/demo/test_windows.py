@@ -6,14 +6,14 @@ from unittest import mock
 import pytest
 
 from saferetry._cli.main import demo
-from saferetry._demo.mongod import Mongod
+from saferetry._lab.mongod import Mongod
 from tests.support import LabError
 
 
 @pytest.mark.parametrize("platform", ["linux", "darwin", "win32"])
 def test_unix_socket_is_turned_off_only_where_there_is_one(platform, tmp_path):
     server = Mongod(binary=Path("mongod"))
-    with mock.patch("saferetry._demo.mongod.sys", platform=platform):
+    with mock.patch("saferetry._lab.mongod.sys", platform=platform):
         assert ("--nounixsocket" in server._command(tmp_path)) == (platform != "win32")
 
 

@@ -24,7 +24,7 @@ from pymongo.errors import (
     ServerSelectionTimeoutError,
 )
 
-from saferetry._demo.ports import reserve_port
+from saferetry._lab.ports import reserve_port
 from saferetry._retry.guard import write_comparison
 from saferetry.errors import RetryRefusedError
 from tests.support.driving import done

@@ -6,7 +6,7 @@ import pytest
 import trustme
 from confluent_kafka.cimpl import NewTopic
 
-from saferetry._demo.ports import reserve_port
+from saferetry._lab.ports import reserve_port
 from tests.support import eventually
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster

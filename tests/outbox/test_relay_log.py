@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from saferetry._demo.ports import reserve_port
+from saferetry._lab.ports import reserve_port
 from tests.outbox.publisher import Publisher
 from tests.support import eventually
 

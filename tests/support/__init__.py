@@ -7,7 +7,7 @@ import uuid
 from collections.abc import Callable
 from typing import TypeVar
 
-from saferetry._demo.process import LabError
+from saferetry._lab.process import LabError
 from tests.support.commands import CommandLog
 from tests.support.failpoints import fail_command, failpoint, hold_inserts, hold_updates
 from tests.support.mongod import Mongod

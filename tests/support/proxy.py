@@ -12,8 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from saferetry._demo import proxy as demo
-from saferetry._demo.frames import Frame, read_frame
+from saferetry._lab import proxy as demo
+from saferetry._lab.frames import Frame, read_frame
 from tests.support import faults
 
 Mode = Literal[

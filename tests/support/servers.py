@@ -9,7 +9,7 @@ from typing import NoReturn
 
 import pytest
 
-from saferetry._demo.mongod import Mongod  # the base class, which the demo and the plugin start
+from saferetry._lab.mongod import Mongod  # the base class, which the demo and the plugin start
 from tests.support.broker import Broker
 
 # The fixtures that start a server. Whatever depends on one of them needs no entry.

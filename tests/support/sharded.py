@@ -15,8 +15,8 @@ from typing import Any, Self
 from bson import MaxKey, MinKey
 from pymongo import MongoClient, WriteConcern
 
-from saferetry._demo.binaries import DEFAULT_SERIES, find_mongod, library_environment, pinned_mongod
-from saferetry._demo.ports import reserve_port
+from saferetry._lab.binaries import DEFAULT_SERIES, find_mongod, library_environment, pinned_mongod
+from saferetry._lab.ports import reserve_port
 from tests.support.failpoints import Client
 from tests.support.mongod import PROMPT_SHUTDOWN, Mongod
 from tests.support.process import Process

@@ -1,1 +1,1 @@
-"""`saferetry demo`, and the temporary mongod and fault injection that it shares with the tests."""
+"""`saferetry demo`: the same faults with PyMongo and with saferetry."""

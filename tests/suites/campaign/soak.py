@@ -20,7 +20,7 @@ from pymongo import common
 from pymongo.errors import AutoReconnect, DuplicateKeyError
 
 from saferetry import App, MongoClient
-from saferetry._demo.mongod import Mongod
+from saferetry._lab.mongod import Mongod
 from saferetry._transaction import queues
 from saferetry.errors import RetryRefusedError
 

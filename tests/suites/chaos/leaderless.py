@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 from pymongo import MongoClient
 
-from saferetry._demo.mongod import Mongod
+from saferetry._lab.mongod import Mongod
 from saferetry._outbox.relay.producer import TransactionalProducer
 from tests.outbox.publisher import TIMEOUT, Publisher
 from tests.suites.chaos.forwarding import OutputDamage, compare

@@ -1,0 +1,1 @@
+"""Temporary servers and fault injection, for the demo, the pytest fixtures and our tests."""
