@@ -12,8 +12,8 @@ import pytest
 from pymongo.errors import DuplicateKeyError
 
 from saferetry import App, events, outside_transaction
-from saferetry._rerun.findings import Findings
-from saferetry._rerun.report import summary
+from saferetry._rerun_plugin.findings import Findings
+from saferetry._rerun_plugin.report import summary
 from saferetry.errors import ConfigurationError, TransactionUsageError
 from saferetry.testing import AsyncMockClient, MockClient, deliver_twice, feed_async, make_message
 from tests.rerun.running import done, line_of
