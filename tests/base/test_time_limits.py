@@ -9,7 +9,6 @@ from saferetry import Settings
 from saferetry._base.deadline import (
     Deadline,
     DeadlineExceededError,
-    Share,
     check_deadline,
     cleanup_time,
     sleep_or_expire,
@@ -18,6 +17,7 @@ from saferetry._base.deadline import (
 from saferetry._base.steps import run
 from saferetry._poll_budget.call_deadline import nested_deadline
 from saferetry._poll_budget.poll_share import PollSettings
+from saferetry._poll_budget.share import Share
 from saferetry._retry.max_time import TimeLimit
 from saferetry._transaction.budget import RetryBudget
 from saferetry.kafka import Budget, PollBudget
