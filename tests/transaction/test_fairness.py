@@ -19,7 +19,6 @@ from saferetry._transaction.budget import RetryBudget
 from saferetry._transaction.queues import QUEUES, Caller
 from saferetry._transaction.sender import StatementSender
 from saferetry.testing import feed_async, make_message
-from tests.support.clock import shorten_backoff
 from tests.support.driving import done
 from tests.support.queues import INCREMENT, counting, increment, locked_elsewhere, totals
 
@@ -63,13 +62,6 @@ def locked_for(service, driven_clock, monkeypatch):
         assert driven_clock.now >= until, "nothing has waited for the lock"
 
     return locked_for
-
-
-@pytest.fixture
-def short_periods(monkeypatch):
-    """Shorten the warning's periods, and the pauses too, so that no pause can fill a period."""
-    monkeypatch.setattr("saferetry._attempt.crowding._PERIOD", 1.0)
-    shorten_backoff(monkeypatch, 1 / 16, "WRITE_CONFLICT")
 
 
 def consumer_for(service, mode, work):
@@ -275,11 +267,10 @@ async def test_contended_events_cover_the_whole_wait(
 
 
 @pytest.mark.parametrize("mode", BATCH_MODES)
-@pytest.mark.usefixtures("short_periods")
 async def test_batches_that_keep_waiting_cause_one_warning(service, locked_for, caplog, mode):
     deliver = consumer_for(service, mode, lambda: increment(service))
-    for _ in range(6):
-        with locked_for(1):
+    for _ in range(2):
+        with locked_for(12):
             await deliver(2)
     [warning] = crowding_warnings(caplog)
     assert f"{service.plain_db.name}.totals" in warning
@@ -295,7 +286,6 @@ async def test_batches_that_keep_waiting_cause_one_warning(service, locked_for, 
         pytest.param([0.01, 1, 0.01, 0, 0, 0, 0] * 2, 0.3, 0, id="bursts"),
     ],
 )
-@pytest.mark.usefixtures("short_periods")
 async def test_ordinary_conflicts_cause_no_warning(
     service, driven_clock, locked_for, caplog, locked, working, idle
 ):
@@ -312,10 +302,8 @@ async def test_ordinary_conflicts_cause_no_warning(
 
 
 @pytest.mark.parametrize("mode", ["poll", "single"])
-@pytest.mark.usefixtures("short_periods")
 async def test_single_messages_that_wait_cause_no_warning(service, locked_for, caplog, mode):
     deliver = consumer_for(service, mode, lambda: increment(service))
-    for _ in range(4):
-        with locked_for(1):
-            await deliver(1)
+    with locked_for(12):
+        await deliver(1)
     assert not crowding_warnings(caplog)
