@@ -28,5 +28,5 @@ def test_a_wide_table_is_folded_without_losing_anything(capsys):
 
 
 def test_a_column_that_may_be_shortened_gives_way_first(capsys):
-    output.table(["ORIGIN", "KEY"], [["o" * 60, "k" * 100]], shorten=["KEY"])
+    output.table(["ORIGIN", "KEY"], [["o" * 60, "k" * 100]], shorten="KEY")
     assert capsys.readouterr().out.splitlines()[1:] == [f"{'o' * 60}  {'k' * 15}..."]
