@@ -19,7 +19,6 @@ import pytest
 
 from saferetry import Settings, errors, events
 from saferetry._demo import demo
-from saferetry._lab.ports import reserve_port
 from tests.conftest import RawClient
 from tests.support import Mongod, eventually
 from tests.support.broker import Broker
