@@ -29,12 +29,12 @@ nav:
           - replica-set.md
       - Handlers:
           - idempotent-handlers.md
+          - endpoint.md
           - handler-rules.md
-          - existing-application.md
           - frameworks.md
           - testing.md
-          - Rerun your tests: rerun-tests.md
           - types.md
+          - objects.md
           - transactions.md
       - Kafka:
           - existing-consumer.md
@@ -49,16 +49,6 @@ nav:
           - runbook.md
           - recovery.md
           - upgrading.md
-      - Advanced topics:
-          - Overview: advanced/index.md
-          - advanced/timeouts.md
-          - advanced/repeated-writes.md
-          - advanced/encoders.md
-          - advanced/input.md
-          - advanced/objects.md
-          - advanced/message-keys.md
-          - advanced/encrypted-fields.md
-          - advanced/rare-problems.md
       - Reference:
           - guarantees.md
           - performance.md

@@ -106,7 +106,5 @@ async def test_refusal_of_another_client_leads_to_the_recipe(service):
     async def handle(key):
         await done(other[service.db.name].c.insert_one({}))
 
-    with pytest.raises(
-        errors.TransactionUsageError, match="existing-application.md#use-one-client"
-    ):
+    with pytest.raises(errors.TransactionUsageError, match="handler-rules.md#use-one-client"):
         await done(handle("k"))
