@@ -7,7 +7,7 @@ from typing import Annotated, Any, TypedDict
 
 import pydantic
 import pytest
-from bson import ObjectId
+from bson import Decimal128, ObjectId
 from pydantic import AfterValidator, BaseModel, BeforeValidator, Field
 
 from saferetry import App
@@ -166,6 +166,15 @@ def test_a_long_number_that_a_union_takes_as_a_float_fails_no_message():
     annotation = tuple[Decimal | float, Decimal, dt.datetime | str]
     noon = dt.datetime(2024, 2, 29, 12, tzinfo=dt.UTC)
     assert consume(annotation, payload) == (19.99, Decimal("1.5"), noon)
+
+
+@pytest.mark.parametrize(
+    "convert", [Decimal128, lambda amount: int(amount * 100)], ids=["Decimal128", "cents"]
+)
+def test_a_decimal_that_a_validator_converts_keeps_its_digits_beside_a_union(convert):
+    annotation = tuple[Annotated[Decimal, AfterValidator(convert)], dt.datetime | str]
+    amount, _ = consume(annotation, f'[{LARGE}, "2024-02-29T12:00:00Z"]')
+    assert amount == convert(Decimal(LARGE))
 
 
 def test_a_number_keeps_its_digits_if_a_string_beside_it_has_the_same():
