@@ -129,24 +129,29 @@ class Release:
 
 
 @pytest.mark.parametrize(
-    ("old_class", "new_class"), [(OldModel, NewModel), (OldDataclass, NewDataclass)]
+    ("old_class", "new_class", "waiting"),
+    [(OldModel, NewModel, ["de"]), (OldDataclass, NewDataclass, ["de", "en"])],
 )
 async def test_a_new_field_arrives_only_once_the_workers_have_it(
-    deploy, database, old_class, new_class
+    deploy, database, old_class, new_class, waiting
 ):
     def is_empty():
-        return database.saferetry_outbox.find_one() is None
+        return outbox.find_one() is None
 
+    def has_tried_all():
+        return outbox.find_one({"error": {"$ne": "StoredValueError"}}) is None
+
+    outbox = database.saferetry_outbox
     old, new = Release(deploy(), old_class), Release(deploy(), new_class)
     new.order("too early", language="de")
     new.order("during the first deployment")
-    await old.work_until(is_empty)
-    assert old.sent == [None, None]
+    await old.work_until(has_tried_all)
+    assert old.sent == [None] * (2 - len(waiting))  # a model tells a default from a given value
 
     old.order("also during the first deployment")
     new.order("in the second deployment", language="de")
     await new.work_until(is_empty)
-    assert sorted(new.sent) == ["de", "en"]
+    assert sorted(new.sent) == sorted([*waiting, "de", "en"])
 
 
 async def test_a_model_that_forbids_extra_fields_leaves_the_call_to_a_new_worker(deploy, database):
