@@ -77,6 +77,14 @@ def test_numbers_that_are_one_float_stay_apart(kind):
     assert consume(list[kind], f"[{payload}]") == [kind(amount=Decimal(x)) for x in numbers]
 
 
+@pytest.mark.parametrize(
+    "neighbour", ["0.30000000000000004", "1.2345678901234567e-05", '"1.2.3.4.5.6.7.8.9 "']
+)
+def test_a_number_keeps_its_digits_among_other_long_ones(neighbour):
+    payload = f"[{neighbour}, {LARGE}, {neighbour}]"
+    assert consume(tuple[Any, Decimal, Any], payload)[1] == Decimal(LARGE)
+
+
 def test_an_async_handler_gets_the_digits():
     app = App("shop", AsyncMockClient(), database="shop")
     received = []
