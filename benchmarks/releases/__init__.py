@@ -1,0 +1,1 @@
+"""Times features through their public interface, beside plain PyMongo and the last release."""
