@@ -74,7 +74,7 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.releases", description=__doc__)
     parser.add_argument("--release", default=releases.LAST, help="a version or a commit")
     parser.add_argument("--only", default="", metavar="PATTERN", help="select rows by their names")
-    parser.add_argument("--rounds", type=int, default=9, help="measurements for each row")
+    parser.add_argument("--rounds", type=int, default=15, help="measurements for each row")
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the size of a round")
     options = parser.parse_args()
     options.cases = [case for case in CASES if re.search(options.only, case)]
