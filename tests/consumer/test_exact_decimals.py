@@ -1,6 +1,7 @@
 """A `Decimal` in a typed message has the digits that were sent, and other fields are unaffected."""
 
 import datetime as dt
+import itertools
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Annotated, Any, TypedDict
@@ -199,6 +200,38 @@ def test_the_message_fails_if_the_digits_would_change_another_field():
     annotation = tuple[Annotated[Decimal, BeforeValidator(from_german)], dt.date | dt.datetime]
     error = consume(annotation, f'[{LARGE}, "2024-02-29T00:00:00"]')
     assert "send it as a string" in str(error)
+
+
+@pytest.mark.parametrize(
+    "convert", [Decimal128, lambda amount: round(amount * 100)], ids=["Decimal128", "cents"]
+)
+def test_quotes_do_not_change_an_amount_that_a_validator_converts(convert):
+    def from_german(given):
+        return given.replace(".", "").replace(",", ".") if isinstance(given, str) else given
+
+    kind = Annotated[Decimal, BeforeValidator(from_german), AfterValidator(convert)]
+    payload = '[19.989999999999998, "2024-02-29T12:00:00Z"]'
+    amount, _ = consume(tuple[kind, dt.datetime | str], payload)
+    assert amount == convert(Decimal("19.99"))
+
+
+@pytest.mark.parametrize("readings_per_tick", [1, 2, 3, 4, 5])
+def test_a_default_from_a_clock_does_not_cost_the_digits(readings_per_tick):
+    readings = itertools.count()
+
+    class Stamped(BaseModel):
+        amount: Decimal
+        due: dt.datetime | str
+        received: int = Field(default_factory=lambda: next(readings) // readings_per_tick)
+
+    payload = f'{{"amount": {LARGE}, "due": "2024-02-29T12:00:00Z"}}'
+    assert consume(Stamped, payload).amount == Decimal(LARGE)
+
+
+def test_a_number_whose_float_is_whole_stays_a_decimal_beside_a_union():
+    payload = '[12345678901234567.89, "2024-02-29T12:00:00Z"]'
+    amount, _ = consume(tuple[int | Decimal, dt.datetime | str], payload)
+    assert amount == Decimal("12345678901234567.89")
 
 
 def test_an_ordinary_message_is_validated_once():
