@@ -228,6 +228,19 @@ def test_a_default_from_a_clock_does_not_cost_the_digits(readings_per_tick):
     assert consume(Stamped, payload).amount == Decimal(LARGE)
 
 
+def test_a_field_that_is_made_from_the_amount_and_a_union_keeps_the_digits():
+    class Keyed(BaseModel):
+        amount: Decimal
+        due: dt.datetime | str
+        key: str = ""
+
+        def model_post_init(self, _context):
+            self.key = f"{self.amount} {self.due}"
+
+    payload = f'{{"amount": {LARGE}, "due": "2024-02-29T12:00:00Z"}}'
+    assert consume(Keyed, payload).key == f"{LARGE} 2024-02-29 12:00:00+00:00"
+
+
 def test_a_number_whose_float_is_whole_stays_a_decimal_beside_a_union():
     payload = '[12345678901234567.89, "2024-02-29T12:00:00Z"]'
     amount, _ = consume(tuple[int | Decimal, dt.datetime | str], payload)
