@@ -6,6 +6,7 @@ import re
 import pymongo
 import pytest
 from pymongo.errors import ServerSelectionTimeoutError
+from pymongo.server_description import ServerDescription
 
 from saferetry._cli.doctor import examine
 from saferetry._cli.main import main
@@ -333,6 +334,11 @@ def test_old_server_is_told_the_minimum_versions(mongod, monkeypatch, version, l
     assert (finding.change.startswith("upgrade MongoDB"), finding.is_wrong) == (True, is_wrong)
 
 
-def test_server_that_the_driver_finds_too_old_is_not_blamed_on_the_uri(mongod, monkeypatch):
-    monkeypatch.setattr("pymongo.common.MIN_SUPPORTED_WIRE_VERSION", 99)
-    assert required_changes(database_uri(mongod))["server"].startswith("upgrade MongoDB")
+def test_server_that_the_driver_finds_too_old_is_not_blamed_on_the_uri(proxy, monkeypatch):
+    network = proxy()
+
+    def max_wire_version(server):  # only there, because other tests' clients keep checking theirs
+        return 2 if server.address[1] == network.port else server._max_wire_version
+
+    monkeypatch.setattr(ServerDescription, "max_wire_version", property(max_wire_version))
+    assert required_changes(network.uri("examined"))["server"].startswith("upgrade MongoDB")

@@ -148,8 +148,9 @@ def test_array_filters_and_positional_projections_are_refused():
         shelves.find_one({"bins.sku": "b"}, {"bins.$": 1})
 
 
-async def test_each_method_finds_the_element_and_is_rolled_back(in_memory, on_server):
+async def test_each_method_finds_the_element_and_is_rolled_back(in_memory, on_server, admin):
     query, last = {"bins.sku": "c"}, [("_id", -1)]
+    sort = dict(last) if admin.server_info()["versionArray"] >= [8] else None  # new in 8.0
 
     async def outcome_in(shop):
         shelves = shop.db.shelves
@@ -158,7 +159,7 @@ async def test_each_method_finds_the_element_and_is_rolled_back(in_memory, on_se
         @shop.once()
         async def take(key):
             await done(shelves.update_one(query, TAKE))
-            await done(shelves.update_one(query, TAKE, sort=dict(last)))
+            await done(shelves.update_one(query, TAKE, sort=sort))
             await done(shelves.bulk_write([UpdateOne(query, TAKE), UpdateMany(query, TAKE)]))
             before = await done(shelves.find_one_and_update(query, TAKE, sort=last))
             after = await done(
