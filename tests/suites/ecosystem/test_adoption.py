@@ -3,6 +3,7 @@
 The faults are lost replies, write conflicts and a kill. The responses must be equal too.
 """
 
+import itertools
 import os
 import signal
 import subprocess
@@ -12,6 +13,7 @@ import pytest
 
 from tests.support import PATIENCE, fail_command
 from tests.support.failpoints import times_fired
+from tests.support.proxy import Fault
 
 pytestmark = pytest.mark.slow  # starts many processes
 
@@ -59,7 +61,14 @@ def test_adapted_application_stores_the_same_data_under_faults(proxy, admin, dat
     killed = start("after", uri)
     responses_of(killed, -signal.SIGKILL)
 
-    network.arm(b"txnNumber", times=4, every=5)
+    numbers = itertools.count(1)
+
+    def lose_every_fifth_reply(_name, frame):
+        # A lost error is no hit, and timing decides which commands fail, so this counts the hits.
+        is_chosen = b"txnNumber" in frame and next(numbers) % 5 == 0
+        return Fault("close") if is_chosen and network.hits < 4 else None
+
+    network.follow(lose_every_fifth_reply)
     conflicts = fail_command(
         admin, app_name=database_name, commands=["update"], errorCode=WRITE_CONFLICT, times=3
     )
