@@ -1,7 +1,8 @@
 """Updates one document through an ODM, as in `python odm_program.py django URI DATABASE`.
 
-It runs in a process of its own, because Django's settings are global. For each line of its input
-it makes one call, under a loop that retries every error, and prints the number of tries.
+It runs in a process of its own, because Django's settings are global. It prints "ready" once the
+ODM is set up. For each line of its input it then makes one call, under a loop that retries every
+error, and prints the number of tries.
 """
 
 import sys
@@ -68,6 +69,7 @@ def with_mongoengine(uri, database):
 
 def main(odm, uri, database):
     calls = {"django": with_django, "mongoengine": with_mongoengine}[odm](uri, database)
+    print("ready", flush=True)
     for line in sys.stdin:
         retrying = tenacity.Retrying(stop=tenacity.stop_after_attempt(3), reraise=True)
         retrying(calls[line.strip()])

@@ -96,8 +96,12 @@ class Site:
         has_ended = threading.Event()
 
         def act():
-            eventually(lambda: has_ended.is_set() or condition())
-            return action()
+            try:
+                eventually(lambda: has_ended.is_set() or condition())
+                return action()
+            except Exception:
+                self.servers.catch_up()  # or the block might wait for ever, and hide this error
+                raise
 
         with ThreadPoolExecutor(1) as pool:
             future = pool.submit(act)

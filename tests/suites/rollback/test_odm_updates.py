@@ -41,6 +41,7 @@ def program(site, odm, uri):
             assert process.stdout.readline() == "1\n"  # its loop has not seen an error
 
         try:
+            assert process.stdout.readline() == "ready\n"  # a fault's trigger waits only so long
             yield call
         finally:
             process.kill()
