@@ -54,6 +54,18 @@ def test_skipped_messages_wait_for_a_redrive(shop, app, skip, cli):
     assert shop.effects == ["0", "1"]
 
 
+def test_range_that_ends_in_a_gap_spares_the_next_message(shop, app, skip, monkeypatch):
+    read = Skipper._read
+
+    def compacted(skipper, start):  # a transaction's marker leaves such a gap too
+        return (message for message in read(skipper, start) if message.offset() != 1)
+
+    monkeypatch.setattr(Skipper, "_read", compacted)
+    assert skip(app, "--through", 1, "--yes").exit_code == 0
+    assert lettered(shop) == [0]
+    assert shop.stored_offsets == {0: 1}
+
+
 def test_app_with_an_async_client_can_skip(shop, async_app, skip):
     produce_singly(shop, range(2))
     store_offset(shop, 0)
