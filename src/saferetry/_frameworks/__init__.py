@@ -1,5 +1,4 @@
 """All that saferetry knows of other frameworks and libraries, in a file for each.
 
 None of them is a dependency, so these modules look only at what the application has imported.
-Handlers and topics ask through `questions`, and the client through `clients`.
 """
