@@ -1,6 +1,7 @@
 """The check that PyMongo has the internals that saferetry relies on."""
 
 import ast
+import importlib
 import re
 from pathlib import Path
 
@@ -85,12 +86,22 @@ def test_tables_have_every_private_name_that_saferetry_shares_with_the_driver() 
         for name in re.findall(r"\b_\w+", path.read_text())
     }
     tables = (check._BACKEND_NAMES, check._SHARED_NAMES, check._CELLS, check._PARAMETERS)
+    tables += (check._ENCRYPTION_NAMES,)
     text = " ".join(f"{path} {names}" for table in tables for path, names in table.items())
     listed = set(re.findall(r"\w+", f"{text.replace('{}', '')} {text.replace('{}', 'Async')}"))
     assert "_retry_internal" in used & drivers
-    # A check of these would load the encryption packages. If one is missing, its first use raises.
-    of_encryption = {"_bypass_auto_encryption", "_encryption", "_EncryptionIO", "_key_vault_client"}
-    assert (used & drivers) - listed - COINCIDENCES == of_encryption
+    assert not (used & drivers) - listed - COINCIDENCES
+
+
+@pytest.mark.parametrize("package", ["synchronous", "asynchronous"])
+def test_missing_name_of_an_encryption_module_is_reported(
+    monkeypatch: pytest.MonkeyPatch, package: str
+) -> None:
+    module = importlib.import_module(f"pymongo.{package}.encryption")
+    check.check_encryption(module.__name__)
+    monkeypatch.delattr(module, "_wrap_encryption_errors")
+    with pytest.raises(DriverMismatchError, match=rf"lacks {package}\.encryption\._wrap_enc"):
+        check.check_encryption(module.__name__)
 
 
 def test_newest_tested_version_is_the_last_that_the_requirement_allows() -> None:

@@ -12,6 +12,8 @@ from weakref import WeakSet
 from saferetry._base.steps import Steps
 from saferetry._driver.backend import backend_of
 from saferetry._driver.binding import current_transaction
+from saferetry._driver.check import check_encryption
+from saferetry._driver.decryption import Collectors, watch_decryption
 from saferetry._driver.types import AnyClient
 
 _READS = ("encrypt", "encrypt_expression", "decrypt", "get_key", "get_key_by_alt_name")
@@ -62,7 +64,9 @@ CallRunner: TypeAlias = Callable[[KeyVaultCall], Steps[Any]]
 CacheChoice: TypeAlias = Callable[[AnyClient], KeyCaches | None]
 
 
-def intercept_key_vault_calls(*, read: CallRunner, change: CallRunner, caches: CacheChoice) -> None:
+def intercept_encryption(
+    *, read: CallRunner, change: CallRunner, caches: CacheChoice, collectors: Collectors
+) -> None:
     """Patch PyMongo's encryption modules, but only when the application has imported them.
 
     Args:
@@ -70,6 +74,7 @@ def intercept_key_vault_calls(*, read: CallRunner, change: CallRunner, caches: C
         change: makes a call that creates or names a data key.
         caches: returns where a vault with this client keeps its keys for the running code, or None
             for the usual cache.
+        collectors: returns where to note the values that a client decrypts automatically.
     """
     import wrapt  # noqa: PLC0415 - the client alone does not need it
 
@@ -78,6 +83,8 @@ def intercept_key_vault_calls(*, read: CallRunner, change: CallRunner, caches: C
         wrapt.wrap_function_wrapper(owner, method, wrapper)
 
     def patch(module: ModuleType) -> None:
+        check_encryption(module.__name__)
+        watch_decryption(module, collectors)
         owner = getattr(module, _CLASSES[module.__name__])
         owner._encryption = property(partial(_get_encrypter, caches), _set_encrypter)
         for method in _READS:

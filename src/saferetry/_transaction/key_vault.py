@@ -20,16 +20,25 @@ from typing import Any
 
 from saferetry._base.steps import Steps
 from saferetry._driver.binding import current_transaction, run_outside_transaction
-from saferetry._driver.encryption import KeyCaches, KeyVaultCall, intercept_key_vault_calls
+from saferetry._driver.decryption import Decrypted
+from saferetry._driver.encryption import KeyCaches, KeyVaultCall, intercept_encryption
 from saferetry._driver.types import AnyClient
+from saferetry._transaction.context import calling_attempts
 from saferetry._transaction.outside import outside_transaction
 from saferetry._transaction.transaction import ServerTransaction
 
 
 @functools.cache
 def install_key_vault_rules() -> None:
-    """Patch `ClientEncryption`, once. Its calls outside handlers are unaffected."""
-    intercept_key_vault_calls(read=_read_keys, change=_change_key, caches=_caches_for)
+    """Patch PyMongo's encryption, once. Its calls outside handlers are unaffected."""
+    intercept_encryption(
+        read=_read_keys, change=_change_key, caches=_caches_for, collectors=_collectors
+    )
+
+
+def _collectors() -> list[tuple[AnyClient, Decrypted]]:
+    running = (each for each in calling_attempts.get() if not each.has_ended)
+    return [(each.session.client, each.decrypted) for each in running]
 
 
 def _read_keys(call: KeyVaultCall) -> Steps[Any]:

@@ -1,0 +1,236 @@
+"""A result that holds an automatically decrypted value is stored encrypted with its key."""
+
+import dataclasses
+import datetime as dt
+import uuid
+
+import bson
+import pytest
+from bson import Binary
+from pydantic import BaseModel, SecretStr
+from pymongo.encryption import Algorithm
+from pymongo.errors import EncryptionError
+
+import saferetry
+from tests.support.driving import done
+from tests.support.encryption import VAULT, auto_encryption, client_encryption
+
+pytestmark = pytest.mark.both_runners
+
+SSN = "078-05-1120"
+BORN = dt.datetime.fromisoformat("1985-03-02T08:30")
+CARD = uuid.UUID("0b5f6f1e-8c0d-4f0e-9a57-3d2b1c4e5f60")
+RANDOM = Algorithm.AEAD_AES_256_CBC_HMAC_SHA_512_Random
+
+
+class Clinic:
+    """A service whose client decrypts automatically. Each patient has a data key."""
+
+    def __init__(self, service):
+        self.service = service
+        self.keys = {}
+        self.restart()
+
+    def restart(self, **options):
+        """Give the app a client with an empty cache of keys."""
+        opts = auto_encryption(self.service.plain_db.name, **options)
+        self.service.client_options["auto_encryption_opts"] = opts
+        self.service.connect()
+
+    def admit(self, name, options=None, /, **secrets):
+        db = self.service.plain_db
+        with client_encryption(db.client, db.name) as encryption:
+            key = self.keys[name] = encryption.create_data_key("local")
+            options = options or {"algorithm": RANDOM}
+            fields = {
+                field: encryption.encrypt(value, key_id=key, **options)
+                for field, value in secrets.items()
+            }
+        db.patients.insert_one({"_id": name, "ward": "cardiology", **fields})
+
+    async def read(self, name):
+        return await done(self.service.db.patients.find_one(name))
+
+    def keys_of_records(self):
+        """Return for each record whose key has encrypted its result, or None if it is in clear."""
+        owners = {bytes(key): name for name, key in self.keys.items()}
+        results = [record["result"] for record in self.service.records.find()]
+        return [owners[each[1:17]] if isinstance(each, Binary) else None for each in results]
+
+    def shows(self, text):
+        return any(text.encode() in bson.encode(each) for each in self.service.records.find())
+
+
+@pytest.fixture
+def clinic(service):
+    clinic = Clinic(service)
+    clinic.admit(
+        "ann",
+        ssn=SSN,
+        born=BORN,
+        salary=84_500,
+        card=Binary.from_uuid(CARD),
+        scan=b"\xff\xd8 lungs",
+        address={"lines": ["12 Elm Street"]},
+        is_donor=True,
+        children=1,
+        blood="AB+",
+    )
+    return clinic
+
+
+@pytest.mark.parametrize(
+    "result_of",
+    [
+        pytest.param(lambda patient: patient["ssn"], id="value"),
+        pytest.param(lambda patient: {**patient, "card": None}, id="document"),
+        pytest.param(lambda patient: f"SSN{patient['ssn']} is on file", id="in a text"),
+        pytest.param(lambda patient: {patient["ssn"]: 1}, id="key"),
+        pytest.param(lambda patient: ("ann", patient["salary"]), id="number in a tuple"),
+        pytest.param(lambda patient: patient["born"], id="time"),
+        pytest.param(lambda patient: patient["born"].isoformat(), id="time as text"),
+        pytest.param(lambda patient: str(patient["card"].as_uuid()), id="UUID as text"),
+        pytest.param(lambda patient: patient["scan"], id="bytes"),
+        pytest.param(lambda patient: patient["address"]["lines"][0], id="part of a value"),
+    ],
+)
+async def test_result_is_encrypted_and_a_repeat_gets_it_back(service, clinic, result_of):
+    @service.once()
+    async def look_up(key):
+        return result_of(await clinic.read("ann"))
+
+    expected = result_of(await clinic.read("ann"))
+    assert await done(look_up("k")) == expected
+    assert clinic.keys_of_records() == ["ann"]
+    assert not clinic.shows(SSN)
+    clinic.restart()
+    assert (await done(look_up("k")), service.runs) == (expected, 1)
+
+
+@dataclasses.dataclass
+class Card:
+    ssn: str
+
+
+class MaskedCard(BaseModel):
+    ssn: SecretStr
+
+
+@pytest.mark.parametrize("model", [Card, MaskedCard])
+async def test_exact_form_of_a_model_is_encrypted_too(service, clinic, model):
+    async def look_up(key) -> model:
+        return model(ssn=(await clinic.read("ann"))["ssn"])
+
+    function = service.api.function(look_up)
+    function.__annotations__["return"] = model
+    handler = service.app.once(key="key")(function)
+    assert await done(handler("k")) == model(ssn=SSN)
+    assert not clinic.shows(SSN)
+    clinic.restart()
+    assert await done(handler("k")) == model(ssn=SSN)
+
+
+async def test_value_read_outside_the_transaction_is_encrypted(service, clinic):
+    @service.once()
+    async def look_up(key):
+        with saferetry.outside_transaction():
+            return (await clinic.read("ann"))["ssn"]
+
+    assert await done(look_up("k")) == SSN
+    assert clinic.keys_of_records() == ["ann"]
+
+
+async def test_nested_result_stays_encrypted_in_each_callers_record(service, clinic):
+    @service.once()
+    async def look_up(key):
+        return (await clinic.read("ann"))["ssn"]
+
+    @service.once()
+    async def bill(key):
+        return {"ssn": await done(look_up("ann"))}
+
+    clinic.restart(key_expiration_ms=1)  # so that the encryption must fetch the key
+    assert [await done(bill(key)) for key in ("january", "february")] == [{"ssn": SSN}] * 2
+    assert (clinic.keys_of_records(), service.runs) == (["ann"] * 3, 3)
+
+
+async def test_result_gets_the_key_of_its_own_patient(service, clinic):
+    clinic.admit("bob", ssn="219-09-9999", status="insured")
+    clinic.admit("cy", ssn="457-55-5462", status="insured")
+
+    @service.once()
+    async def look_up(key):
+        return (await done(service.db.patients.find().sort("_id").to_list()))[1]
+
+    await done(look_up("k"))
+    assert clinic.keys_of_records() == ["bob"]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"algorithm": Algorithm.UNINDEXED}, {"algorithm": Algorithm.INDEXED, "contention_factor": 0}],
+    ids=["unindexed", "indexed"],
+)
+async def test_key_is_found_in_the_formats_of_queryable_encryption(service, clinic, options):
+    clinic.admit("bob", options, ssn="219-09-9999")
+
+    @service.once()
+    async def look_up(key):
+        return (await clinic.read("bob"))["ssn"]
+
+    assert [await done(look_up("k")) for _ in range(2)] == ["219-09-9999"] * 2
+    assert clinic.keys_of_records() == ["bob"]
+
+
+async def test_encrypting_a_result_sends_no_command(service, clinic):
+    @service.once()
+    async def look_up(key, field):
+        return (await clinic.read("ann"))[field]
+
+    await done(look_up("warm-up", "ward"))
+    counts = []
+    for field in ("ward", "ssn"):
+        service.log.clear()
+        await done(look_up(field, field))
+        counts.append(service.log.sends())
+    assert counts[0] == counts[1] > 0
+    assert clinic.keys_of_records() == [None, None, "ann"]
+
+
+async def test_repeat_raises_once_the_key_is_deleted(service, clinic):
+    @service.once()
+    async def look_up(key):
+        return (await clinic.read("ann"))["ssn"]
+
+    await done(look_up("k"))
+    service.plain_db.get_collection(VAULT, write_concern=service.records.write_concern).drop()
+    clinic.restart()
+    with pytest.raises(EncryptionError):
+        await done(look_up("k"))
+    assert service.runs == 1
+
+
+@pytest.mark.parametrize(
+    "result",
+    [
+        {"erased": True},
+        {"deleted": 1},
+        {"status": "erased", "blood": "AB+", "ward": "cardiology"},
+        {"ticket": 1_845_007, "at": BORN.replace(hour=23)},
+    ],
+    ids=["boolean", "count", "texts", "digits by chance"],
+)
+async def test_erasure_can_be_repeated_without_the_key(service, clinic, result):
+    @service.once()
+    async def erase(key):
+        patient = await clinic.read(key)
+        await done(service.db.patients.delete_one({"_id": patient["_id"]}))
+        vault = service.db.get_collection(VAULT, write_concern=service.records.write_concern)
+        with saferetry.outside_transaction():
+            await done(vault.delete_one({"_id": clinic.keys[key]}))
+        return result
+
+    clinic.restart(key_expiration_ms=1)
+    assert await done(erase("ann")) == result
+    clinic.restart()
+    assert (await done(erase("ann")), service.runs) == (result, 1)
