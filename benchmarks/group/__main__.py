@@ -98,6 +98,7 @@ def sharded_cluster() -> Iterator[Deployment]:
         def shard_stock(name: str) -> None:
             cluster.admin.admin.command("enableSharding", name)
             cluster.admin.admin.command("shardCollection", f"{name}.stock", key={"_id": "hashed"})
+            cluster.disable_balancing(f"{name}.stock")
 
         uri = f"mongodb://127.0.0.1:{port}/?directConnection=true&w=majority"
         yield Deployment(uri, cluster.admin, cluster.root_login, shard_stock)

@@ -1,6 +1,7 @@
 """Handlers refuse a release whose balancer can make the cluster keep half of a transaction.
 
-Each test expects the refusal on such a release only. CI runs the async twins on one.
+Each test expects the refusal on MongoDB 8 only. CI runs the sync tests on 8.0, and their async
+twins on 8.3. `rollback/test_migrations.py` shows the server's fault.
 """
 
 from concurrent.futures import ThreadPoolExecutor
@@ -12,18 +13,23 @@ from pymongo.server_api import ServerApi
 
 from saferetry.errors import ConfigurationError
 from tests.support import eventually
+from tests.support.broker import Broker
 from tests.support.driving import done
 from tests.support.encryption import auto_encryption
+from tests.support.service import sync_only
+from tests.support.shop import FAST_JOIN_SETTINGS
 
 
 @pytest.fixture
 def is_unsafe(admin):
-    return [8, 3, 0] <= admin.server_info()["versionArray"][:3] <= [8, 3, 7]
+    return admin.server_info()["versionArray"][0] == 8
 
 
 @pytest.fixture
 def refused_if_unsafe(is_unsafe, database_name):
-    remedies = rf'sh\.disableBalancing\("{database_name}\.counters"\).* or use MongoDB 8\.0'
+    remedies = (
+        rf'sh\.disableBalancing\("{database_name}\.counters"\).*SAFERETRY_ALLOW_BALANCING=true'
+    )
     return pytest.raises(ConfigurationError, match=remedies) if is_unsafe else nullcontext()
 
 
@@ -42,6 +48,28 @@ def handle(service):
         await service.insert(key)
 
     return insert
+
+
+@pytest.fixture
+def without_cluster_catalog(monkeypatch):
+    """Treat the server as one of 8.0.0 to 8.0.9, which lack `$listClusterCatalog`."""
+    monkeypatch.setattr("saferetry._idempotency.balancer._FIRST_WITH_CLUSTER_CATALOG", (9,))
+
+
+def let_read_config(admin, login):
+    roles = [{"role": "read", "db": "config"}]
+    admin.admin.command("grantRolesToUser", login["username"], roles=roles)
+
+
+def shard_in_another_database(cluster, service):
+    other = f"{service.db.name}_other"
+    cluster.create_database(other)
+    cluster.admin.admin.command("shardCollection", f"{other}.counters", key={"_id": 1})
+
+
+def shard_time_series(admin, service):
+    options = {"key": {"meter": 1}, "timeseries": {"timeField": "at", "metaField": "meter"}}
+    admin.admin.command("shardCollection", f"{service.db.name}.readings", **options)
 
 
 @contextmanager
@@ -81,10 +109,48 @@ async def test_a_balanced_collection_is_refused_until_its_balancing_is_disabled(
     assert service.stored() == [1]
 
 
+@pytest.mark.usefixtures("counters")
+async def test_a_user_can_accept_the_risk(service, handle, monkeypatch):
+    monkeypatch.setenv("SAFERETRY_ALLOW_BALANCING", "true")
+    service.connect()
+    await done(handle(1))
+    assert service.stored() == [1]
+    assert service.log.sends("buildInfo") == 0
+
+
+@pytest.mark.usefixtures("counters")
+async def test_the_client_alone_is_not_refused_and_asks_nothing(service):
+    await service.insert(1, "counters")
+    assert service.stored(collection="counters") == [1]
+    assert service.log.sends("buildInfo") == service.log.sends("aggregate") == 0
+
+
+@sync_only
+@pytest.mark.kafka
+@pytest.mark.slow  # starts a broker
+@pytest.mark.usefixtures("counters")
+def test_a_worker_is_refused_before_its_first_message(service, is_unsafe, refused_if_unsafe):
+    @service.app.topic("orders", dead_letters="orders.dead")
+    def on_order(message):
+        service.db.c.insert_one({"_id": message.offset()})
+
+    with Broker(dedicated=True) as broker, ThreadPoolExecutor(1) as pool:
+        broker.create_topic("orders", 1)
+        broker.create_topic("orders.dead", 1)
+        broker.produce_many("orders", [b"order"], partition=0)
+        kafka = {"bootstrap.servers": broker.address, **FAST_JOIN_SETTINGS}
+        run = pool.submit(service.app.run, kafka)
+        try:
+            eventually(lambda: run.done() or service.stored())
+        finally:
+            service.app.stop()
+    with refused_if_unsafe:
+        run.result()
+    assert service.stored() == ([] if is_unsafe else [0])
+
+
 async def test_only_the_first_call_asks_and_other_databases_do_not_count(service, handle, cluster):
-    other = f"{service.db.name}_other"
-    cluster.create_database(other)
-    cluster.admin.admin.command("shardCollection", f"{other}.counters", key={"_id": 1})
+    shard_in_another_database(cluster, service)
     service.plain_db.create_collection("c")
     for key in range(3):
         await done(handle(key))
@@ -92,9 +158,8 @@ async def test_only_the_first_call_asks_and_other_databases_do_not_count(service
     assert service.log.sends("buildInfo") == 1
 
 
-async def test_a_time_series_does_not_count(service, handle, admin, database_name):
-    options = {"key": {"meter": 1}, "timeseries": {"timeField": "at", "metaField": "meter"}}
-    admin.admin.command("shardCollection", f"{database_name}.readings", **options)
+async def test_a_time_series_does_not_count(service, handle, admin):
+    shard_time_series(admin, service)
     await done(handle(1))
     assert service.stored() == [1]
 
@@ -110,10 +175,32 @@ async def test_a_process_can_start_during_a_resharding(service, handle, cluster,
 async def test_a_stopped_balancer_is_enough_for_a_user_who_can_see_it(
     service, handle, admin, login, refused_if_unsafe
 ):
-    roles = [{"role": "read", "db": "config"}]
-    admin.admin.command("grantRolesToUser", login["username"], roles=roles)
+    let_read_config(admin, login)
     with running_balancer(admin), refused_if_unsafe:
         await done(handle(1))
+    await done(handle(1))
+    assert service.stored() == [1]
+
+
+@pytest.mark.slow  # starts and stops the balancer, and shards three collections
+@pytest.mark.usefixtures("without_cluster_catalog")
+async def test_an_early_release_is_checked_if_the_user_can_read_the_config_database(
+    service, handle, cluster, admin, login, counters, refused_if_unsafe
+):
+    shard_in_another_database(cluster, service)
+    shard_time_series(admin, service)
+    let_read_config(admin, login)
+    with running_balancer(admin):
+        with refused_if_unsafe:
+            await done(handle(1))
+        cluster.disable_balancing(counters)
+        await done(handle(1))
+    assert service.stored() == [1]
+    assert service.log.sends("aggregate") == 0
+
+
+@pytest.mark.usefixtures("without_cluster_catalog", "counters")
+async def test_an_early_release_is_not_refused_if_the_user_cannot_ask(service, handle):
     await done(handle(1))
     assert service.stored() == [1]
 

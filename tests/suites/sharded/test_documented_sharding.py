@@ -24,6 +24,7 @@ def shard_as_documented(cluster, database, *, has_documents=False):
         database.client.admin.command(
             "shardCollection", database[name].full_name, key=json.loads(key)
         )
+    for name in re.findall(r'(?m)^sh\.disableBalancing\("shop\.(\w+)"\)', PAGE):
         cluster.disable_balancing(database[name].full_name)
 
 

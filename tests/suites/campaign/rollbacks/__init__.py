@@ -20,8 +20,8 @@ also lose replies, and have writes delivered late. Their cases are of two kinds:
   must be stored once, or the other client's write must have survived.
 
 Two known problems are left out. The check does not demand the order of two writes if an abandoned
-copy of the first may have run late. On MongoDB 8.3, chunks move only between the lags, because the
-server can otherwise tear a transaction, which 6.0 and 8.0 keep whole. The check does not excuse a
+copy of the first may have run late. On MongoDB 8, chunks move only between the lags, because the
+server can otherwise tear a transaction, which 6.0 and 7.0 keep whole. The check does not excuse a
 mongos that is too busy to say whether it is still running a write, so a starved machine can give a
 wrong case.
 

@@ -67,11 +67,11 @@ class Deployment:
             self.client = MongoClient(members.uri, w="majority")
             servers = members.members
         stack.enter_context(self.client)
-        self.may_migrate_during_lag = self.client.server_info()["versionArray"][:2] <= [8, 0]
+        self.may_migrate_during_lag = self.client.server_info()["versionArray"][:2] <= [7, 0]
         self._relay_ports = {server.port: reserve_port() for server in servers}
         self.relay = stack.enter_context(running_relay(self._relay_ports, seed))
         if self.is_sharded:
-            self._distribute_collections()
+            self._distribute_collections(cluster)
         for name in COLLECTIONS:
             self.client[DATABASE][name].create_index("alias")
 
@@ -109,11 +109,12 @@ class Deployment:
             self.client.admin.command("moveChunk", namespace, bounds=bounds, to=target)
             self._fault_counts["chunks moved"] += 1
 
-    def _distribute_collections(self) -> None:
+    def _distribute_collections(self, cluster: ShardedCluster) -> None:
         command = self.client.admin.command
         for database, shard in _PRIMARY_SHARDS.items():
             command("enableSharding", database, primaryShard=shard)
         for namespace in _SHARDED:
             command("shardCollection", namespace, key={"_id": "hashed"})
+            cluster.disable_balancing(namespace)
             for point in _SPLIT_POINTS:
                 command("split", namespace, middle={"_id": Int64(point)})
