@@ -73,7 +73,7 @@ def test_redrive_and_discard_say_what_becomes_of_the_calls(shop, app, fail, cli)
     redrive = declined(cli, app, "dead-letters redrive")
     assert f"The app's workers will deliver any {EFFECTS}" in redrive
     assert "again" not in redrive
-    assert f"Their {EFFECTS} will never go out" in declined(
+    assert "will never go out, including after-commit calls (charge, send_mail)." in declined(
         cli, app, "dead-letters discard", "--all"
     )
     write_letter_of_0_2(shop, 1)
@@ -82,6 +82,16 @@ def test_redrive_and_discard_say_what_becomes_of_the_calls(shop, app, fail, cli)
         f"If an unverified message has taken effect, it will write again. Any {EFFECTS}"
         in unverified
     )
+
+
+def test_discard_does_not_claim_that_an_app_publishes(shop, fail, cli):
+    app = shop.app()
+    shop.add_insert_handler(app, dead_letters=shop.dead)
+    fail()
+    output = declined(cli, app, "dead-letters discard", "--all")
+    assert "They will never take effect" in output
+    assert "published" not in output
+    assert "after-commit" not in output
 
 
 def test_forget_says_that_the_calls_go_out_again(shop, app, cli):

@@ -1,7 +1,7 @@
 """What commands say about the effects outside MongoDB that running a handler sets off.
 
 Which after-commit functions a handler calls, and whether it publishes, shows only when it runs. So
-the commands name all the app's functions, and always mention published messages.
+the commands name all the app's functions, and allow for published messages.
 """
 
 from __future__ import annotations
@@ -15,7 +15,13 @@ def outgoing_effects(registry: Registry | None) -> str:
         return "after-commit calls and published messages"
     if not registry.functions:
         return "published messages"
-    return f"after-commit calls ({', '.join(sorted(registry.functions))}) and published messages"
+    return f"{_calls_of(registry)} and published messages"
+
+
+def forgone_effects(registry: Registry) -> str:
+    """Return the warning for a command that gives messages up."""
+    calls = f", including {_calls_of(registry)}" if registry.functions else ""
+    return f"They will never take effect, and whatever they would send will never go out{calls}."
 
 
 def repeated_effects(registry: Registry | None) -> str:
@@ -25,3 +31,7 @@ def repeated_effects(registry: Registry | None) -> str:
         "their receivers cannot recognize them as repeats. Whatever else it does outside MongoDB "
         "is repeated too."
     )
+
+
+def _calls_of(registry: Registry) -> str:
+    return f"after-commit calls ({', '.join(sorted(registry.functions))})"
