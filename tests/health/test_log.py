@@ -11,6 +11,7 @@ from saferetry._runtime.status import StatusReporter
 from tests.cli.inspected import REFERENCE
 from tests.cli.runner import run_cli
 from tests.cli.status_reports import add_handler, produce
+from tests.support import eventually
 from tests.support.shop import FAST_JOIN_SETTINGS
 
 
@@ -41,12 +42,34 @@ def test_an_assignment_a_pause_its_end_and_a_revocation(shop, app, lines, kinds)
     produce(shop, "a")
     shop.consume(app)
     assert lines("assigned", "paused", "resumed", "gives up") == [
-        f"{shop.name} is assigned {shop.name}/0",
+        f"{shop.name} is assigned {shop.name}/0 at offset 0",
         f"{shop.name}/0 is paused at offset 0: ConnectionError",
         f"{shop.name}/0 has resumed, and is at offset 1",
-        f"{shop.name} gives up {shop.name}/0",
+        f"{shop.name} gives up {shop.name}/0 at offset 1",
     ]
     assert kinds.count("paused") == 1
+
+
+@pytest.mark.slow
+def test_the_offsets_of_a_rebalance_enclose_the_messages_of_each_worker(shop, lines):
+    name = f"{shop.name}.wide"
+    shop.kafka.create_topic(name, 2)
+    first, second = shop.app(), shop.app()
+    for app in first, second:
+        app.topic(name)(lambda _message: None)
+    for partition in 0, 1:
+        shop.kafka.produce_many(name, [b"order"] * 3, partition=partition)
+
+    with shop.running(first):
+        eventually(lambda: shop.stored_offsets == {0: 3, 1: 3})
+        earlier = lines("is assigned")
+        with shop.running(second):
+            eventually(second.partitions)
+            moved = f"{name}/{second.partitions()[0].partition} at offset 3"
+            eventually(lambda: f"{shop.name} is assigned {moved}" in lines("is assigned"))
+            assert f"{shop.name} gives up {moved}" in lines("gives up")
+    for partition in 0, 1:
+        assert f"{name}/{partition} at offset 0" in " ".join(earlier)
 
 
 def test_an_outage_of_several_loops_has_one_recovery(lines, kinds, driven_clock):
