@@ -18,6 +18,7 @@ from saferetry._lab.ports import reserve_port
 from saferetry.errors import ConfigurationError
 from tests.cli.project import NO_KAFKA, NO_MONGODB, get, project
 from tests.support.broker import Broker
+from tests.support.failpoints import fail_command
 
 __all__ = ["project"]
 
@@ -259,6 +260,66 @@ def test_a_wrong_configuration_gets_one_line_and_status_2(
         status, _, err = project.main("run", f"{module}:app", "--log-format", "json", *options)
     assert status == 2
     assert cause in json.loads(err)["message"]
+
+
+@pytest.mark.parametrize(
+    ("factory", "client", "wait"),
+    [("def", "MongoClient", ""), ("async def", "AsyncMongoClient", "await")],
+    ids=["sync", "async"],
+)
+def test_an_outage_in_the_factory_is_named_and_gives_status_1(
+    project, root_logger, database_uri, database_name, admin, factory, client, wait
+):
+    module = project.module(f"""
+        import saferetry
+
+        {factory} create_app():
+            settings = saferetry.Settings(retry_ms=0)
+            uri = {database_uri!r}
+            client = saferetry.{client}(uri, appName={database_name!r}, saferetry=settings)
+            try:
+                {wait}(client.get_database().orders.create_index("number"))
+            finally:
+                {wait}(client.close())
+    """)
+    outage = {"commands": ["createIndexes"], "closeConnection": True}
+    with fail_command(admin, app_name=database_name, **outage):
+        status, _, err = project.main("run", f"{module}:create_app", "--log-format", "json")
+    message = json.loads(err.splitlines()[-1])["message"]
+    assert status == 1
+    assert "AutoReconnect" in message
+    assert f"{module}.py, line" in message
+    assert "cannot import" not in message
+
+
+@pytest.mark.parametrize(
+    ("statement", "expected", "named"),
+    [
+        ("raise RuntimeError('no index') from AutoReconnect('closed')", 1, "AutoReconnect"),
+        ("raise OperationFailure('stepped down', 189)", 1, "OperationFailure 189"),
+        ("raise KafkaException(KafkaError(KafkaError._TRANSPORT))", 1, "KafkaException"),
+        ("raise ConnectionRefusedError('the vault')", 1, "ConnectionRefusedError"),
+        ("raise OperationFailure('another index has that name', 86)", 2, "OperationFailure"),
+        ("raise OperationFailure('Authentication failed', 18)", 2, "OperationFailure"),
+        ("raise AutoReconnect('certificate verify failed')", 2, "certificate"),
+        ("open('missing.toml')", 2, "FileNotFoundError"),
+        ("return Ap('shop')", 2, "NameError"),
+    ],
+)
+def test_only_an_error_of_the_factory_that_may_pass_gives_status_1(
+    project, root_logger, statement, expected, named
+):
+    module = project.module(f"""
+        from confluent_kafka import KafkaError, KafkaException
+        from pymongo.errors import AutoReconnect, OperationFailure
+
+        def create_app():
+            {statement}
+    """)
+    status, _, err = project.main("run", f"{module}:create_app", "--log-format", "json")
+    message = json.loads(err)["message"]
+    assert (status, "cannot import" in message) == (expected, expected == 2)
+    assert named in message
 
 
 def test_a_rejected_login_is_named_and_gives_status_2(project, database_uri, shop):

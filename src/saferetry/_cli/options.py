@@ -23,9 +23,10 @@ import typer
 from pymongo.errors import PyMongoError
 
 from saferetry._base import clock
-from saferetry._base.error_codes import is_dns_outage
+from saferetry._base.error_codes import error_name, is_dns_outage
 from saferetry._base.secrets import Secret, conceal_kafka_settings, handles_secrets
 from saferetry._base.validation import extra, require
+from saferetry._cli.failures import StartupOutageError, describe, outage_behind
 from saferetry._driver.types import AnyClient
 from saferetry._kafka.config import has_login, parse_properties, settings_from_environment
 from saferetry._registry import registry_of
@@ -76,6 +77,7 @@ def load_app(reference: str, uri: str | None = None) -> App:
 
     Raises:
         ConfigurationError: there is no such app, or it is unclear which database it uses.
+        StartupOutageError: the app's own code has met a transient error.
     """
     app = _resolve(reference)
     if not isinstance(app, App):
@@ -274,8 +276,14 @@ def _running_users_code(failure: str) -> Iterator[None]:
     try:
         yield
     except Exception as exc:
+        place = _place_of(exc)
+        if (outage := outage_behind(exc)) is not None:
+            raise StartupOutageError(
+                f"the app has met a transient error while it was loaded, so try again: "
+                f"{error_name(outage)}: {describe(outage)}" + (f" ({place})" if place else "")
+            ) from exc
         cause = str(exc) if isinstance(exc, SafeRetryError) else f"{type(exc).__name__}: {exc}"
-        if place := _place_of(exc):
+        if place:
             raise ConfigurationError(f"{failure}: {cause} ({place})") from exc
         if isinstance(exc, ImportError | AttributeError):
             cause = f"{exc}: name it as module:variable, from the project's directory"
