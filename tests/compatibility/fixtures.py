@@ -7,6 +7,10 @@ from bson import json_util
 _FOLDER = Path(__file__).with_name("data")
 
 
+def exists(name):
+    return (_FOLDER / f"{name}.json").exists()
+
+
 def load(name):
     return json_util.loads((_FOLDER / f"{name}.json").read_text(encoding="utf-8"))
 

@@ -10,15 +10,4 @@ def becomes(aspect, observation):
     return lambda difference, candidate: observation if difference.aspect == aspect else UNCHANGED
 
 
-def as_tuples(difference, _candidate):
-    return [each.replace("list('ada'", "tuple('ada'") for each in difference.released]
-
-
-INTENDED = [
-    Intended(
-        "A tuple without a declared type comes back as a tuple, and not as a list",
-        "values",
-        "(result|after-commit argument) / named tuple",
-        as_tuples,
-    ),
-]
+INTENDED: list[Intended] = []

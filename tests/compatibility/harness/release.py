@@ -82,8 +82,9 @@ class Release:
 
 
 def releases_since(first):
-    """Return a release and all later ones."""
-    return [Release(version) for version in list(COMMITS)[list(COMMITS).index(first) :]]
+    """Return the releases from this one on that have stored data of their own."""
+    releases = [Release(version) for version in list(COMMITS)[list(COMMITS).index(first) :]]
+    return [release for release in releases if fixtures.exists(release.name_of("stored"))]
 
 
 def each_release_since(first, scope="module"):
