@@ -126,12 +126,14 @@ def test_a_successor_repeats_no_topic_of_a_committed_transaction(
         shop.run(app)
     batch = publisher.leases.find_one()["batch"]
     assert len(batch["ids"]) == 6
+    first = batch["topics"][0]
     if event == "a topic is deleted":
-        topics.remove(batch["topic"])
-        shop.kafka.admin.delete_topics([batch["topic"]])[batch["topic"]].result(TIMEOUT)
-        eventually(lambda: not has_receipt(shop, publisher, batch["topic"]), TIMEOUT)
+        topics.remove(first)
+        shop.kafka.admin.delete_topics([first])[first].result(TIMEOUT)
+        eventually(lambda: not has_receipt(shop, publisher, first), TIMEOUT)
     elif event == "0.3 has recorded it":
-        publisher.leases.update_one({}, {"$unset": {"batch.topics": True}})
+        as_in_0_3 = {"$set": {"batch.topic": first}, "$unset": {"batch.topics": True}}
+        publisher.leases.update_one({}, as_in_0_3)
     with publisher.relay():
         assert_delivered_once(publisher, topics)
 

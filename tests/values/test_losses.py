@@ -279,6 +279,14 @@ async def test_an_id_that_only_its_collection_can_encode_does_not_fail_the_call(
 
 
 @sync_only
-async def test_a_write_result_is_refused_as_an_argument(api):
+async def test_a_write_result_arrives_as_an_argument(api):
+    result = InsertOneResult(1, acknowledged=True)
+    received = await pass_on(App("shop", MockClient()), api, result)
+    assert list(map(repr, received)) == [repr(result)] * 4
+
+
+@sync_only
+async def test_an_argument_that_would_arrive_as_none_is_refused(api):
+    result = InsertOneResult(Sku(Decimal(7)), acknowledged=True)
     with pytest.raises(ConfigurationError, match="would get None"):
-        await pass_on(App("shop", MockClient()), api, InsertOneResult(1, acknowledged=True))
+        await pass_on(App("shop", MockClient()), api, result)
