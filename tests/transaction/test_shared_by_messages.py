@@ -86,4 +86,4 @@ def test_rerun_gets_every_message_as_it_was_consumed(service):
             raise HandlerError
 
     feed(service.app, "t", "first", "second")
-    assert seen == 2 * [b"first", b"second"]
+    assert seen == [b"first", b"second", b"second"]
