@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from unittest import mock
 
 import pytest
-from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka import Consumer, Producer, TopicPartition
 
 import saferetry
 from saferetry._base.steps import run
@@ -25,6 +25,7 @@ from tests.support.shop import FAST_JOIN_SETTINGS
 
 SKIPPING = "skipping the messages that your own loop has already applied with add"
 COUNT = 12
+EVENT_TIME = int(1000 * dt.datetime.now(dt.UTC).timestamp())  # recent, so that retention keeps it
 
 
 @mock.patch.dict("saferetry._identity.names._owners", clear=True)  # as in another process
@@ -155,6 +156,68 @@ def test_the_records_of_a_deleted_topic_skip_nothing(shop, caplog, has_timestamp
     assert SKIPPING not in caplog.text
 
 
+def produce_with_fixed_timestamps(shop, values):
+    """Produce events that carry their own time, which is the same in each import."""
+    producer = Producer({"bootstrap.servers": shop.kafka.address, "log_level": 0})
+    for offset, value in enumerate(values):
+        producer.produce(shop.name, value.encode(), partition=0, timestamp=EVENT_TIME + offset)
+    assert producer.flush(PATIENCE) == 0
+    return shop.read(shop.name, len(values))
+
+
+def recreate_topic(shop):
+    shop.kafka.admin.delete_topics([shop.name])[shop.name].result(PATIENCE)
+    shop.kafka.create_topic(shop.name)
+
+
+def commit_as_another_consumer(shop, offset):
+    with Consumer({"bootstrap.servers": shop.kafka.address, "group.id": shop.name}) as consumer:
+        consumer.commit(offsets=[TopicPartition(shop.name, 0, offset)], asynchronous=False)
+
+
+def run_until_offsets(shop, expected):
+    """Run a worker until these are the stored offsets, under all of the topic's IDs."""
+
+    def offsets():
+        return sorted(
+            each["next"] for each in shop.db.saferetry_progress.find({"_id.partition": 0})
+        )
+
+    with shop.running(worker(shop)) as running:
+        eventually(lambda: running.done() or offsets() == expected)
+
+
+@pytest.mark.slow  # starts several consumers
+@pytest.mark.parametrize("is_reset", [False, True], ids=["no commit", "reset by a tool"])
+def test_a_recreated_topic_with_the_old_timestamps_is_not_skipped(shop, is_reset):
+    apply_in_loop(shop, produce_with_fixed_timestamps(shop, "abc"))
+    run_until_offsets(shop, [3])
+    recreate_topic(shop)
+    produce_with_fixed_timestamps(shop, "xyz")
+    if is_reset:
+        commit_as_another_consumer(shop, 0)
+    run_until_offsets(shop, [3, 3])
+    assert shop.effects == list("abcxyz")
+
+
+@pytest.mark.slow  # starts several consumers
+def test_a_loop_that_has_gone_on_with_a_recreated_topic_is_taken_over(shop):
+    shop.produce("a")
+    run_until_offsets(shop, [1])  # a trial of the worker
+    recreate_topic(shop)
+    shop.produce("wxy")
+    apply_in_loop(shop, shop.read(shop.name, 3))
+    commit_as_another_consumer(shop, 1)
+    run_until_offsets(shop, [1, 3])
+    assert shop.effects == list("awxy")
+
+    # A later assignment no longer finds the loop's commit, but must still find its records.
+    shop.produce("z")
+    apply_in_loop(shop, shop.read(shop.name, 4)[3:])
+    run_until_offsets(shop, [1, 4])
+    assert shop.effects == list("awxyz")
+
+
 def test_a_record_without_a_timestamp_counts_for_a_message_that_is_older(shop):
     apply_in_loop(shop, produce(shop)[:5])
     shop.db.saferetry_records.update_many({}, {"$unset": {"timestamp": ""}})
@@ -220,8 +283,7 @@ def test_a_namesakes_records_do_not_count_after_a_tool_has_set_a_workers_offset(
 
         for message in messages:
             add(message)
-    with Consumer({"bootstrap.servers": shop.kafka.address, "group.id": shop.name}) as tool:
-        tool.commit(offsets=[TopicPartition(shop.name, 0, 1)], asynchronous=False)
+    commit_as_another_consumer(shop, 1)
     shop.consume(worker(shop))
     assert shop.effects == ["0", "1", "2", "3"]
 

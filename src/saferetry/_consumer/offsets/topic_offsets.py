@@ -136,6 +136,8 @@ class TopicOffsets:
             self._collection, self._cluster_id, self._app, self._topic, topic_id, partition
         )
         store.partition_count = self._info.partition_count
+        other_ids = self._documents[partition].keys() - {topic_id, *UNKNOWN_TOPIC_IDS}
+        store.was_recreated = bool(other_ids)
         return store
 
     def _usable_elsewhere(self) -> list[Document]:
