@@ -132,6 +132,36 @@ def test_quotes_and_comments_in_a_file_are_kept_with_a_warning(caplog, value, is
     assert "hunter2" not in caplog.text
 
 
+@pytest.mark.parametrize(
+    "later",
+    [
+        "[production]\nbootstrap.servers=live:9092",
+        "[production]\nmetadata.broker.list=live:9092",
+        "[DEFAULT]\nbootstrap.servers=live:9092",
+    ],
+)
+def test_sections_for_different_clusters_are_refused(later):
+    content = f"[staging]\nbootstrap.servers=test:9092\n{later}".encode()
+    with pytest.raises(ConfigurationError, match=r"kafka\.conf, line 4: .* a file of its own"):
+        parse_properties(content, "kafka.conf")
+
+
+@pytest.mark.parametrize(
+    "earlier",
+    [
+        "[producer]\nbootstrap.servers=a:9092,b:9092\nclient.id=out",
+        "[producer]\nbootstrap.servers=b:9092, a:9092",
+        "[default]\nbootstrap.servers=localhost:9092\nclient.id=any",
+        "[DEFAULT]\nbootstrap.servers=localhost:9092",
+        "bootstrap.servers=localhost:9092",
+    ],
+)
+def test_a_section_may_repeat_the_brokers_or_override_a_default(earlier):
+    content = f"{earlier}\n[consumer]\nbootstrap.servers=a:9092,b:9092\nclient.id=in".encode()
+    expected = {"bootstrap.servers": "a:9092,b:9092", "client.id": "in"}
+    assert parse_properties(content, "kafka.conf") == expected
+
+
 def test_an_error_cb_that_raises_its_argument_outlasts_an_outage_too(as_settings):
     def on_error(error):
         raise error
