@@ -4,6 +4,7 @@ import io
 import os
 import subprocess
 import sys
+from datetime import UTC, datetime
 
 import pytest
 import typer
@@ -11,7 +12,13 @@ from confluent_kafka import Producer
 
 import saferetry
 from saferetry import AsyncMongoClient, MongoClient, Settings
-from saferetry._cli.options import confirm, find_kafka_config, load_app, load_kafka_config
+from saferetry._cli.options import (
+    confirm,
+    find_kafka_config,
+    load_app,
+    load_kafka_config,
+    parse_time,
+)
 from saferetry.errors import ConfigurationError
 from tests.cli.project import NO_KAFKA, NO_MONGODB, project
 
@@ -272,3 +279,14 @@ def test_without_a_terminal_only_a_piped_answer_or_the_option_confirms(monkeypat
     with pytest.raises(ConfigurationError, match="pass --yes"):
         confirm("Continue?", yes=False)
     confirm("Continue?", yes=True)
+
+
+@pytest.mark.parametrize("text", ["1799121600000", "1799121600000.0", "17991216000"])
+def test_a_unix_timestamp_is_not_taken_for_a_date(text):
+    with pytest.raises(ConfigurationError, match=f"--since must be a time such as .* not '{text}'"):
+        parse_time(text, "--since must be a time")
+
+
+@pytest.mark.parametrize(("text", "hour"), [("20270105", 0), ("20270105T1400", 14)])
+def test_a_date_needs_no_hyphens(text, hour):
+    assert parse_time(text, "--since must be a time") == datetime(2027, 1, 5, hour, tzinfo=UTC)

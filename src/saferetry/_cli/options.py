@@ -63,6 +63,7 @@ _BROKER = r"(\w+://)?(\w[\w.-]*|\[[\w:.%]+\])(:\d{1,5})?"
 _BROKERS = re.compile(rf"{_BROKER}([, ]+{_BROKER})*,?")
 _SECONDS_BY_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
 _AGE = re.compile(r"(\d+(?:\.\d+)?)([smhdw])")
+_TIMESTAMP = re.compile(r"\d{9}")  # longer than a date, such as 20250131
 _OBJECT_SETTING = re.compile(r".+[._]cb|on[._](commit|delivery)|logger|default\.topic\.config")
 _FILE_SUFFIXES = (".properties", ".conf", ".config", ".cfg", ".ini", ".env", ".txt")
 
@@ -188,15 +189,17 @@ def parse_time(text: str, requirement: str) -> datetime:
     Raises:
         ConfigurationError: the text is neither. The message begins with `requirement`.
     """
+    refusal = f"{requirement} such as 2025-01-31T14:00, 30m, 1h or 7d, not {text!r}"
     try:
         if age := _AGE.fullmatch(text):
             seconds = float(age[1]) * _SECONDS_BY_UNIT[age[2]]
             return datetime.fromtimestamp(clock.since_epoch() - seconds, UTC)
         time = datetime.fromisoformat(text)
     except (ValueError, OverflowError, OSError) as exc:
-        raise ConfigurationError(
-            f"{requirement} such as 2025-01-31T14:00, 30m, 1h or 7d, not {text!r}"
-        ) from exc
+        raise ConfigurationError(refusal) from exc
+    # Python lets any character separate the date from the time, so that it takes the Unix
+    # timestamp 1799121600000 for 16 December 1799.
+    require(not _TIMESTAMP.match(text), refusal)
     return time if time.tzinfo else time.replace(tzinfo=UTC)
 
 
