@@ -483,7 +483,10 @@ async def test_a_schema_id_for_which_the_registry_has_no_path_fails_its_message(
         assert len(await feed_async(app, "orders", payload)) == 1
 
 
-def test_a_rejected_client_secret_stops_the_consumer_but_a_token_outage_does_not(registry):
+@pytest.mark.parametrize(("status", "error"), [(401, "invalid_client"), (400, "invalid_scope")])
+def test_a_rejected_client_secret_stops_the_consumer_but_a_token_outage_does_not(
+    registry, status, error
+):
     client = registry.connect(
         **{
             "bearer.auth.credentials.source": "OAUTHBEARER",
@@ -498,7 +501,7 @@ def test_a_rejected_client_secret_stops_the_consumer_but_a_token_outage_does_not
     registry.fault = UNAVAILABLE
     with pytest.raises(Exception, match="A consumer would keep retrying"):
         feed(app, "orders", BOOK)
-    registry.fault = (401, '{"error": "invalid_client"}')
+    registry.fault = (status, f'{{"error": "{error}"}}')
     with pytest.raises(Exception, match="is not at fault") as refusal:
         feed(app, "orders", BOOK)
     assert reason_of(refusal.value).startswith("the token service rejects")

@@ -30,6 +30,8 @@ _LOGIN_TEXTS: dict[int | None, re.Pattern[str]] = {
     Code.ATLAS_ERROR: re.compile(r"bad auth|authentication failed", re.IGNORECASE),
     Code.UNAUTHORIZED: re.compile(r"requires authentication"),
 }
+# With these errors, a token service refuses a client's credentials or scope (RFC 6749, 5.2).
+TOKEN_REFUSALS = ("invalid_client", "unauthorized_client", "invalid_grant", "invalid_scope")
 
 
 def is_rejected_login(exc: BaseException) -> bool:

@@ -17,6 +17,7 @@ from http import HTTPStatus
 from types import FrameType
 from urllib.parse import quote
 
+from saferetry._base.logins import TOKEN_REFUSALS
 from saferetry._base.tracebacks import chain_of
 
 PACKAGE = "confluent_kafka.schema_registry"
@@ -32,7 +33,6 @@ _LOOKUPS_OF_OWN_SCHEMA = frozenset({"lookup_schema", "_get_reader_schema"})
 _NAMES_IN_URL = ("subject_name", "resource_name")
 _MAX_NAME_LENGTH = 60_000  # httpx refuses a URL of 64 KiB, and a registry a far shorter one
 _TRANSIENT_STATUSES = (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
-_REJECTED_CLIENT = ("invalid_client", "unauthorized_client")  # RFC 6749, section 5.2
 
 _REMEDIES: dict[int, str] = {
     HTTPStatus.FORBIDDEN: "its client's user lacks a permission",
@@ -147,8 +147,8 @@ def _is_request(frame: FrameType) -> bool:
 
 def _fault_without_reply(error: BaseException, unrelated: BaseException | None) -> RegistryFault:
     for cause in chain_of(error, unrelated=unrelated):
-        if getattr(cause, "error", None) in _REJECTED_CLIENT:
-            description = "the token service rejects the schema registry client's credentials"
+        if getattr(cause, "error", None) in TOKEN_REFUSALS:
+            description = "the token service rejects the schema registry client's login or scope"
             return RegistryFault(Trouble.REJECTED_LOGIN, description)
     if "CERTIFICATE_VERIFY_FAILED" in str(error):  # httpx keeps only the text of OpenSSL's error
         description = "the schema registry's certificate is not trusted: check ssl.ca.location"

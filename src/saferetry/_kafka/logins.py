@@ -12,7 +12,7 @@ from confluent_kafka import KafkaError
 
 from saferetry._base import clock
 from saferetry._base.log_limit import Throttle
-from saferetry._base.logins import Rejections, add_rejection
+from saferetry._base.logins import TOKEN_REFUSALS, Rejections, add_rejection
 from saferetry._kafka.clients import with_callback
 
 # All durations are in seconds.
@@ -25,8 +25,10 @@ _WARNING_INTERVAL = 600.0
 
 # librdkafka has one code for all that can go wrong in a login, and one for TLS.
 _TOKEN_FAILURE = "Failed to acquire SASL OAUTHBEARER token"  # noqa: S105 - the start of a message
-_REJECTED_CLIENT = re.compile(r"invalid_client|unauthorized_client|invalid_grant")  # RFC 6749, 5.2
+_REJECTED_CLIENT = re.compile("|".join(TOKEN_REFUSALS))
 _REFUSED_HANDSHAKE = re.compile(r"certificate|alert")  # and not merely cut off
+# These alerts concern the server itself, whatever the client has sent (RFC 8446, 6.1 and 6.2).
+_SERVERS_TROUBLE = re.compile(r"alert (internal error|user cancell?ed)")
 # Under TLS 1.3, the verdict on a client's certificate follows the handshake (RFC 8446, 4.4.2.4).
 _REFUSED_CERTIFICATE = re.compile(r"alert (\w+ )?certificate|alert unknown ca")
 _LOST_CONNECTION = "Local: "  # begins the description of each of librdkafka's own errors
@@ -45,7 +47,9 @@ def is_rejection(error: KafkaError) -> bool:
         return not is_token_outage(error) and _LOST_CONNECTION not in error.str()
     if error.code() == KafkaError._TRANSPORT:
         return _REFUSED_CERTIFICATE.search(error.str()) is not None
-    return error.code() == KafkaError._SSL and _REFUSED_HANDSHAKE.search(error.str()) is not None
+    if error.code() != KafkaError._SSL or _SERVERS_TROUBLE.search(error.str()):
+        return False
+    return _REFUSED_HANDSHAKE.search(error.str()) is not None
 
 
 class KafkaLogins:

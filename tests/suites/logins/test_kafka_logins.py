@@ -16,6 +16,7 @@ from tests.support import eventually
 
 AUTHENTICATION, SSL = KafkaError._AUTHENTICATION, KafkaError._SSL
 NO_TOKEN = "Failed to acquire SASL OAUTHBEARER token: "
+HANDSHAKE = "SSL handshake failed: SSL routines::"
 WRONG_PASSWORD = KafkaError(AUTHENTICATION, "SASL authentication error: invalid credentials")
 
 
@@ -46,9 +47,13 @@ def seconds_rejected(error, *pauses):
     [
         (AUTHENTICATION, WRONG_PASSWORD.str(), True),
         (AUTHENTICATION, NO_TOKEN + '{"error": "invalid_client"}', True),
+        (AUTHENTICATION, NO_TOKEN + '{"error": "invalid_scope"}', True),
         (AUTHENTICATION, NO_TOKEN + "Service Unavailable", False),
         (AUTHENTICATION, "SASL mechanism handshake failed: Local: Broker transport failure", False),
         (SSL, "SSL handshake failed: certificate verify failed", True),
+        (SSL, HANDSHAKE + "ssl/tls alert handshake failure: SSL alert number 40", True),
+        (SSL, HANDSHAKE + "tlsv1 alert internal error: SSL alert number 80", False),
+        (SSL, HANDSHAKE + "tlsv1 alert user cancelled: SSL alert number 90", False),
         (SSL, "SSL handshake failed: unexpected eof while reading", False),
         (KafkaError._TRANSPORT, "Connection refused", False),
     ],
