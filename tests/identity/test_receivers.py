@@ -2,9 +2,11 @@
 
 import gc
 import logging
+import re
 import weakref
 from functools import wraps
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from django.utils.functional import SimpleLazyObject
@@ -72,6 +74,36 @@ async def test_the_remedy_completes_a_batch_that_overlaps(service, sink):
         await done(february.handle([message(0), message(1)]))
     await done(january.handle([message(0), message(1)]))
     assert service.runs == 2
+
+
+async def test_objects_that_share_keys_on_purpose_can_move_to_one_function(service):
+    class Campaign:
+        def __init__(self, coupons):
+            self.coupons = coupons
+
+        @service.once("customer")
+        async def grant(self, customer, cents):
+            await done(self.coupons.insert_one({"_id": customer, "cents": cents}))
+
+    web, post = Campaign(service.db.web), Campaign(service.db.post)
+    await done(web.grant("ada", 500))
+    with pytest.raises(KeyReusedError, match="one plain function") as refusal:
+        await done(post.grant("ada", 500))
+    (advised_name,) = re.findall(r"name='(.+?)'", str(refusal.value))
+
+    with (  # as in the process of the next deployment
+        mock.patch.dict("saferetry._identity.names._owners", clear=True),
+        mock.patch.dict("saferetry._identity.receivers._latest_runs", clear=True),
+    ):
+
+        @service.once("customer", name=advised_name, same=("customer", "cents"))
+        async def grant_coupon(channel, customer, cents):
+            await done(service.db[channel].insert_one({"_id": customer, "cents": cents}))
+
+        for channel, customer in [("post", "ada"), ("post", "bob"), ("web", "bob")]:
+            await done(grant_coupon(channel, customer, 500))
+    assert service.stored(collection="web") == ["ada"]
+    assert service.stored(collection="post") == ["bob"]
 
 
 @pytest.mark.parametrize("pack", [lambda each: each, lambda each: [each]], ids=["message", "poll"])

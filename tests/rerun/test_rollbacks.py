@@ -9,6 +9,7 @@ from pymongo.errors import BulkWriteError, DuplicateKeyError
 
 from saferetry import App, MongoClient
 from saferetry._rerun_plugin.report import summary
+from saferetry.testing import feed_async
 from tests.rerun.running import done, line_of, places_in
 
 line = partial(line_of, __file__)
@@ -122,3 +123,30 @@ async def test_a_nested_handler_that_raises_is_named_once(shop, found, is_caught
         f"{line('points')}: write to points",
         *([] if is_caught else [f"{line('order')}: write to orders"]),
     ]
+
+
+@pytest.mark.parametrize("is_nested", [False, True], ids=["direct", "nested"])
+async def test_a_topics_handler_is_not_told_to_raise_after_the_call(shop, found, is_nested):
+    async def decline(key):
+        await done(shop.db.payments.insert_one({"state": "declined"}))  # declined
+        raise LookupError
+
+    pay = shop.once()(decline)
+
+    @shop.app.topic("payments", dead_letters="payments.dead")
+    @shop.api.function
+    async def on_payment(message):
+        await (done(pay(7)) if is_nested else decline(7))
+
+    assert len(await feed_async(shop.app, "payments", b"7")) == 1
+    findings = found()
+    assert writes_in(findings) == [f"{line('declined')}: write to payments"]
+    advice = " ".join(summary(findings).split())
+    assert "return instead of raising" in advice
+    assert "after the call" not in advice
+
+    with pytest.raises(LookupError):
+        await done(pay(8))
+    advice = " ".join(summary(found()).split())
+    assert "raise after the call" in advice
+    assert "dead letter" not in advice

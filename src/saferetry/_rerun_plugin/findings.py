@@ -26,6 +26,7 @@ class Findings:
         breaches: the messages that fail the test.
         excused: those messages, if the test was skipped or expected to fail.
         rollbacks: pairs of an exception and a write that it has rolled back.
+        topic_rollbacks: the same in a topic's handler, which has no caller.
         tasks: pairs of a place that has queued a Celery task, and its handler.
         requests: the same for each HTTP request that may change something.
         searches: the same for each search in a collection that the handler had written to.
@@ -37,6 +38,7 @@ class Findings:
     breaches: list[str] = field(default_factory=list)
     excused: list[str] = field(default_factory=list)
     rollbacks: list[tuple[str, str]] = field(default_factory=list)
+    topic_rollbacks: list[tuple[str, str]] = field(default_factory=list)
     tasks: list[tuple[str, str]] = field(default_factory=list)
     requests: list[tuple[str, str]] = field(default_factory=list)
     searches: list[tuple[str, str]] = field(default_factory=list)

@@ -111,6 +111,32 @@ async def test_a_rerun_that_would_miss_rows_is_refused(receive, content, begin):
     assert view.upload.read() == content
 
 
+class LazyImage:
+    """Like Pillow's image, it reads a header at once, and keeps the rest once it is needed."""
+
+    def __init__(self, file):
+        self.file = file
+        self.header = file.readline()
+        self.pixels = None
+
+    def __call__(self):
+        if self.pixels is None:
+            self.pixels = self.file.read()
+        return self.header + self.pixels
+
+
+@SIZES
+async def test_the_refusal_advises_passing_the_image_which_works(receive, content):
+    view = receive(content)
+    image = LazyImage(view.file)
+    with pytest.raises(TransactionUsageError, match="pass that object as an argument"):
+        await done(view.load("upload-1", lambda: image()))  # noqa: PLW0108 - hides the image
+
+    view = receive(content)
+    await done(view.load("upload-2", LazyImage(view.file)))
+    assert view.results == [content, content]
+
+
 @pytest.mark.parametrize(
     ("handler", "error"), [("load_or_reject", TransactionUsageError), ("load", ValueError)]
 )
