@@ -12,11 +12,12 @@ from pymongo import WriteConcern
 
 from saferetry import App, MongoClient
 from saferetry._cli import calls as command
+from saferetry.errors import ParkCall, PostponeCall
 from tests.cli.inspected import REFERENCE, app, expose
 from tests.cli.project import project
 from tests.cli.runner import run_cli
 from tests.cli.shop_commands import text_of
-from tests.support import PATIENCE
+from tests.support import PATIENCE, eventually
 from tests.support.outbox_worker import running
 from tests.support.profiler import BALLAST, PAST, excess, profiled
 
@@ -205,3 +206,38 @@ def test_the_commands_do_not_read_the_backlog_behind_a_repeated_call(mongod, out
             assert "no parked call" in absent.stdout
     assert operations
     assert excess(operations, "docsExamined") == []
+
+
+def test_a_postponed_call_is_listed_with_its_due_time_and_ages_for_the_alerts(app, outbox):
+    @app.after_commit
+    def notify(_customer):
+        raise PostponeCall(3_600)
+
+    commit(app, notify, 7)
+    with running(app):
+        call = eventually(lambda: outbox.find_one({"error": "PostponeCall"}))
+    due = call["due"].replace(tzinfo=dt.UTC).isoformat(timespec="seconds")
+    listing = text_of(calls("list"))
+    assert f"due {due} attempts 1 error PostponeCall" in listing
+    assert "Repeated calls: 1." in listing
+    assert json.loads(calls("list", "--json", call["id"]).stdout)["due"] == due
+
+    outbox.update_one({}, {"$set": {"ts": Timestamp(1, 1)}})
+    (problem,) = json.loads(run_cli("status", REFERENCE, "--json").stdout)["problems"]
+    assert problem["kind"] == "calls_failing"
+
+
+def test_a_call_that_has_parked_itself_is_listed_and_released(app, outbox):
+    errors = [ParkCall()]
+
+    @app.after_commit
+    def notify(_customer):
+        if errors:
+            raise errors.pop()
+
+    commit(app, notify, 7)
+    with running(app):
+        call = eventually(lambda: outbox.find_one({"error": "ParkCall"}))
+        assert "attempts 1 error ParkCall Parked calls: 1." in text_of(calls("list"))
+        assert "Calls released: 1." in calls("retry", call["id"], "--yes").stdout
+        eventually(lambda: not outbox.find_one())

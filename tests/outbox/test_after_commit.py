@@ -12,7 +12,7 @@ from bson import DBRef
 
 from saferetry import App, AsyncMongoClient, MongoClient, events
 from saferetry._base.steps import run
-from saferetry._outbox.calls.workers import CallQueue
+from saferetry._outbox.calls.queue import CallQueue
 from saferetry._registry import registry_of
 from saferetry.errors import ConfigurationError, TransactionUsageError
 from tests.outbox.running import TIMEOUT, committing, pending, running

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from saferetry._base.steps import run
-from saferetry._outbox.calls.workers import CallQueue
+from saferetry._outbox.calls.queue import CallQueue
 from saferetry._registry import registry_of
 from tests.outbox.running import TIMEOUT, committing, pending, running
 from tests.support import fail_command

@@ -9,7 +9,7 @@ from confluent_kafka import KafkaError, KafkaException
 from saferetry._base.steps import run
 from saferetry._kafka import clients
 from saferetry._kafka.config import KafkaConfig
-from saferetry._outbox.calls.workers import CallQueue
+from saferetry._outbox.calls.queue import CallQueue
 from saferetry._outbox.relay.pending import TopicSchedule, TopicState
 from saferetry._outbox.relay.producer import TransactionalProducer
 

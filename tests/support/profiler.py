@@ -9,7 +9,7 @@ PAST = dt.datetime(2000, 1, 1, tzinfo=dt.UTC)
 
 
 @contextmanager
-def profiled(database):
+def profiled(database, app_name="shop"):
     """Provide a list, which gets the operations on saferetry's collections after the block."""
     operations = []
     database.system.profile.drop()
@@ -22,7 +22,7 @@ def profiled(database):
     operations += database.system.profile.find(
         {
             "ns": {"$regex": r"\.saferetry_"},
-            "appName": {"$regex": "^shop"},
+            "appName": {"$regex": f"^{app_name}"},
             "docsExamined": {"$exists": True},
         }
     )

@@ -29,7 +29,8 @@ _RELEASE = {
     "$set": {"attempts": 0},
     "$unset": {"parked": True, "first": True},
 }
-_IS_REPEATED = {**IS_WAITING_CALL, "attempts": {"$gt": 1}}
+_HAS_FAILED_ONCE = {"attempts": 1, "error": {"$exists": True}}  # and may be postponed for hours
+_IS_REPEATED = {**IS_WAITING_CALL, "$or": [{"attempts": {"$gt": 1}}, _HAS_FAILED_ONCE]}
 # Only a claim or a release makes a call due later than it was recorded.
 _WAS_RESCHEDULED = {"$gt": ["$due", {"$toDate": "$ts"}]}
 
@@ -105,7 +106,7 @@ def find_repeated(
     *,
     with_arguments: bool = False,
 ) -> Steps[list[ParkedCall]]:
-    """Return these functions' calls that are not parked and have begun a second attempt.
+    """Return these functions' calls that are not parked, and have failed or begun a second attempt.
 
     Without `ids`, it returns at most `MAX_REPEATED` for each function, since an outage repeats all.
     Those are the last to be due, so that a call with a lease is not hidden by the overdue ones.
