@@ -4,17 +4,21 @@ import datetime as dt
 import itertools
 from dataclasses import dataclass
 from decimal import Decimal
+from random import Random
 from typing import Annotated, Any, TypedDict
 
 import pydantic
 import pytest
 from bson import Decimal128, ObjectId
 from pydantic import AfterValidator, BaseModel, BeforeValidator, Field
+from pydantic_core import core_schema
 
 from saferetry import App
 from saferetry.testing import AsyncMockClient, MockClient, feed
 
 LARGE = "99999999999999.99"
+THIRD = "33.3333333333333333"
+ID = ObjectId("65f000000000000000000000")
 
 
 class Payment(BaseModel):
@@ -37,6 +41,19 @@ class PlainPayment:
 
 class PaymentDict(TypedDict):
     amount: Decimal
+
+
+class TextId:
+    """An annotation for an ID that is text in JSON, and an `ObjectId` in Python."""
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, _source, _handler):
+        return core_schema.json_or_python_schema(
+            json_schema=core_schema.no_info_after_validator_function(
+                ObjectId, core_schema.str_schema()
+            ),
+            python_schema=core_schema.is_instance_schema(ObjectId),
+        )
 
 
 def consume(annotation, payload):
@@ -143,9 +160,101 @@ def test_a_limit_is_not_met_by_rounding():
     assert isinstance(consume(list[limited], f"[{LARGE}]"), pydantic.ValidationError)
 
 
+@pytest.mark.parametrize("notation", [".16g", ".17g", ".17f", ".18e", ".20g"])
+def test_a_price_that_c_has_printed_arrives_in_its_short_form(notation):
+    prices = [Decimal(cents) / 100 for cents in range(1, 10_000)]
+    payload = ",".join(f"{float(price):{notation}}" for price in prices)
+    assert consume(list[Decimal], f"[{payload}]") == prices
+
+
+@pytest.mark.parametrize(
+    ("number", "expected"),
+    [
+        ("-19.989999999999998", "-19.99"),
+        ("9876543210.9899998", "9876543210.99"),  # twelve digits of its own
+        ("98765432109.990005", "98765432109.990005"),  # thirteen
+        ("19.989999999999999", "19.989999999999999"),  # the same float, but not as C prints it
+    ],
+)
+def test_only_a_printed_float_of_up_to_twelve_digits_is_shortened(number, expected):
+    payload = f'[{{"amount": {number}}}, {{"amount": {LARGE}}}]'
+    amounts = [str(payment.amount) for payment in consume(list[Payment], payload)]
+    assert amounts == [expected, LARGE]
+
+
+def test_a_printed_price_does_not_cost_another_number_its_digits():
+    class Line(BaseModel):
+        price: Decimal = Field(decimal_places=2)
+        rate: Any
+
+        def model_post_init(self, _context):
+            self.rate = Decimal(str(self.rate))
+
+    line = consume(Line, f'{{"price": 19.989999999999998, "rate": {THIRD}}}')
+    assert (line.price, line.rate) == (Decimal("19.99"), Decimal(THIRD))
+
+
+@pytest.mark.parametrize("digits", [16, 17, 18])
+def test_random_long_amounts_stay_exact(digits):
+    random = Random(digits)
+    amounts = [
+        Decimal(random.randrange(10 ** (digits - 1), 10**digits)).scaleb(-random.randint(1, digits))
+        for _ in range(1_000)
+    ]
+    assert consume(list[Decimal], f"[{','.join(map(str, amounts))}]") == amounts
+
+
+@pytest.mark.parametrize("number", [THIRD, "98765432109.990005", "10000000000000000.01"])
+@pytest.mark.parametrize(
+    ("annotation", "convert"),
+    [
+        (Decimal, Decimal),
+        (float | Decimal, float),
+        (Annotated[Decimal, AfterValidator(Decimal128)], Decimal128),
+        (Annotated[Decimal, AfterValidator(lambda x: round(x, 2))], lambda x: round(Decimal(x), 2)),
+        (Annotated[Decimal, BeforeValidator(lambda given: max(given, 0))], Decimal),
+    ],
+    ids=["plain", "union", "converted", "quantized", "compared"],
+)
+def test_a_long_number_arrives_beside_an_id_that_is_text_only_in_json(annotation, convert, number):
+    payload = f'["{ID}", {number}, {LARGE}]'
+    expected = (ID, convert(number), Decimal(LARGE))
+    assert consume(tuple[TextId, annotation, Decimal], payload) == expected
+
+
+def test_a_limit_beside_such_an_id_is_met_by_the_digits_that_were_sent():
+    limited = Annotated[Decimal, Field(le=Decimal(THIRD))]  # whose float is larger
+    assert consume(tuple[TextId, limited], f'["{ID}", {THIRD}]') == (ID, Decimal(THIRD))
+
+
+@pytest.mark.parametrize("number", ["33.3333333333333334", "100.000000000000000001"])
+def test_a_limit_that_is_exceeded_does_not_blame_such_an_id(number):
+    limited = Annotated[Decimal, Field(le=Decimal(number[:-1] + "0"))]
+    error = consume(tuple[TextId, limited], f'["{ID}", {number}]')
+    assert [each["loc"] for each in error.errors()] == [(1,)]
+
+
+def test_a_validator_is_told_that_a_long_number_comes_from_json():
+    def from_cents(amount, info):
+        return amount / 100 if info.mode == "json" else amount
+
+    annotation = list[Annotated[Decimal, AfterValidator(from_cents)]]
+    assert consume(annotation, f"[{LARGE}]") == [Decimal(LARGE) / 100]
+
+
+def test_an_error_about_the_digits_is_printed_as_the_model_says():
+    class Private(BaseModel, hide_input_in_errors=True):
+        amount: Decimal = Field(le=100)
+
+    text = str(consume(Private, '{"amount": 100.000000000000000001}'))
+    assert text.startswith("1 validation error for Private\n")
+    assert "input_value" not in text
+
+
 def test_a_float_printed_with_17_digits_still_fits_a_type_that_rules_them_out():
     cents = Annotated[Decimal, Field(decimal_places=2)]
     assert consume(list[cents], "[19.989999999999998]") == [Decimal("19.99")]
+    assert consume(list[cents], "[98765432109.990005]") == [Decimal("98765432109.99")]
     assert "19.9900000000000001" in str(consume(list[cents], "[19.9900000000000001]"))
 
 
