@@ -33,6 +33,7 @@ class Registry:
         self.functions: dict[str, AfterCommitFunction] = {}
         self.was_cut_short = False
         self._app = app
+        self._once_names: set[str] = set()
         self._stores: tuple[RecordStore, OutboxStore] | None = None
 
     @property
@@ -54,12 +55,44 @@ class Registry:
         """Replace the stores with those in this database."""
         self._stores = FormerKeyStore(client, database), OutboxStore(self._app, client, database)
 
+    def add(self, handler: Handler, topic: Topic | None) -> None:
+        """Add the handler of `App.once`, or that of a topic in place of the topic's former one.
+
+        Raises:
+            ConfigurationError: a topic would share its keys with an `App.once` function.
+        """
+        if topic is None:
+            for each in self.topics:
+                _refuse_shared_name(each, {handler.name})
+            self._once_names.add(handler.name)
+        else:
+            _refuse_shared_name(topic, self._once_names)
+            self.topics[:] = [*(each for each in self.topics if each.name != topic.name), topic]
+        self.handlers[handler.name] = handler
+
     def _require_stores(self) -> tuple[RecordStore, OutboxStore]:
         if self._stores is None:
             raise ConfigurationError(
                 f"App {self._app!r} has no client yet: set app.client before the first call"
             )
         return self._stores
+
+
+def _refuse_shared_name(topic: Topic, once_names: set[str]) -> None:
+    """Refuse records that two handlers would write, if the topic's called the function."""
+    keys = topic.keys
+    if keys is None or keys.name not in once_names:
+        return
+    if keys.has_default_name:
+        raise ConfigurationError(
+            f"{topic.name}: the topic's keys are stored under its name, which an @app.once "
+            "function has too. Give the one without completed work another name=..."
+        )
+    raise ConfigurationError(
+        f"{topic.name}: name={keys.name!r} belongs to an @app.once function. If only this topic "
+        "calls it, remove that decorator, and the topic takes its keys over. If it has other "
+        "callers, keep it, and call it from a topic without key="
+    )
 
 
 class _HasRegistry(Protocol):

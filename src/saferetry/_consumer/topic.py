@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from saferetry._consumer.decoding import Decoder
+from saferetry._consumer.keys import TopicKeys
 from saferetry._consumer.offsets.streak import FailureStreak
 from saferetry._idempotency.handler import Handler
 
@@ -24,6 +25,7 @@ class Topic:
         buffers_writes: Whether single-document writes are held, and sent as bulk writes.
         decoder: Decodes the messages' values; None if the handler takes them as bytes.
         max_attempts: How many failures of one message end `retry_on`; None for no limit.
+        keys: Recognises a producer's duplicates; None without `key=`.
         failure_streak: The count of consecutive failures. Set when a run starts, and shared by
             concurrent runs of the app.
     """
@@ -38,4 +40,5 @@ class Topic:
     buffers_writes: bool = False
     decoder: Decoder | None = None
     max_attempts: int | None = None
+    keys: TopicKeys | None = None
     failure_streak: FailureStreak = field(init=False, repr=False, compare=False)

@@ -1,0 +1,97 @@
+"""The paths in `key=` and `same=`, such as "order.id", which lead from a parameter to a value."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Mapping
+
+from saferetry._base.blame import UnusableValueError
+from saferetry._base.objects import is_cached_property
+from saferetry._base.validation import require
+
+
+class ArgumentPath:
+    """A parameter's name, followed by attributes or by the keys of mappings.
+
+    Args:
+        text: the path as the option spells it.
+        signature: the handler's signature.
+        origin: the handler's name for error messages.
+        option: "key" or "same".
+
+    Attributes:
+        text: the path as the option spells it.
+        parameter: its first name.
+        steps: its other names.
+
+    Raises:
+        ConfigurationError: the handler has no such parameter.
+    """
+
+    def __init__(self, text: str, signature: inspect.Signature, origin: str, option: str) -> None:
+        self.text = text
+        self.parameter, *self.steps = text.split(".")
+        self._origin = origin
+        require_parameter(self.parameter, signature, f"{origin}: {option}")
+
+    def key_in(self, argument: object) -> object:
+        """Return the value for an idempotency key.
+
+        Raises:
+            TypeError: the argument has nothing at this path.
+        """
+        value = argument
+        for step in self.steps:
+            try:
+                value = _member_of(value, step)
+            except (KeyError, AttributeError):
+                raise TypeError(self._explain("the idempotency key is", value, step)) from None
+        return value
+
+    def compared_in(self, argument: object) -> object:
+        """Return the value for `same=`. A path through None, such as a deleted row, gives None.
+
+        Raises:
+            UnusableValueError: the argument has nothing at this path.
+        """
+        value = argument
+        for step in self.steps:
+            if value is None:
+                break
+            try:
+                value = _member_of(value, step)
+            except (KeyError, AttributeError):
+                raise UnusableValueError(self._explain("same names", value, step)) from None
+        return value
+
+    def _explain(self, subject: str, value: object, step: str) -> str:
+        return (
+            f"{self._origin}: {subject} {self.text!r}, but the {type(value).__name__} has no "
+            f"{step!r}"
+        )
+
+
+def is_path(value: object) -> bool:
+    """Return whether a value is spelled like a path."""
+    return isinstance(value, str) and all(value.split("."))
+
+
+def require_parameter(name: str, signature: inspect.Signature, option: str) -> None:
+    """Raise a `ConfigurationError` if an option names a parameter that the handler lacks."""
+    require(
+        name in signature.parameters,
+        f"{option} names {name!r}, which is not a parameter ({', '.join(signature.parameters)})",
+    )
+
+
+def _member_of(value: object, name: str) -> object:
+    """Return an object's attribute, or a mapping's item, or else that mapping's property."""
+    if isinstance(value, Mapping):
+        try:
+            return value[name]
+        except KeyError:
+            # Not any attribute: a missing item named "items" or "values" would give a method.
+            is_property = isinstance(getattr(type(value), name, None), property)
+            if not (is_property or is_cached_property(value, name)):
+                raise
+    return getattr(value, name)

@@ -1,0 +1,216 @@
+"""A key is used only together with its message's writes, whatever fails or races beside it."""
+
+import asyncio
+import random
+import threading
+
+import pytest
+
+from saferetry import outside_transaction
+from saferetry.errors import KeyReusedError
+from tests.consumer.keyed import Ledger, each_mode, payment
+from tests.support import PATIENCE
+from tests.support.driving import done
+from tests.support.service import whole_batches
+
+__all__ = ["whole_batches"]
+
+pytestmark = pytest.mark.usefixtures("whole_batches")
+
+
+@pytest.fixture
+def mode():
+    return "shared"
+
+
+@pytest.fixture
+def ledger(service, mode):
+    return Ledger(service, mode)
+
+
+def offsets_of(letters):
+    return [letter.message.offset() for letter in letters]
+
+
+@each_mode
+@pytest.mark.parametrize("position", [0, 1, 3])
+async def test_dead_letter_leaves_its_key_free_for_a_corrected_copy(ledger, position):
+    ledger.define()
+    ledger.fail_at(lambda each: each.cents < 0)
+    messages = [payment("a"), payment("b"), payment("c")]
+    messages.insert(position, payment("x", -1))
+    assert offsets_of(await ledger.feed(*messages)) == [position]
+    assert ledger.rows == ledger.keys == ["a", "b", "c"]
+    assert await ledger.feed(payment("x", 1)) == []
+    assert ledger.rows == ledger.keys == ["a", "b", "c", "x"]
+
+
+@each_mode
+@pytest.mark.parametrize("cents", [500, 501], ids=["duplicate", "corrected"])
+async def test_copy_in_the_same_batch_takes_the_place_of_a_message_that_fails(ledger, cents):
+    ledger.define()
+    ledger.fail_at(lambda each: each.sent_at == 1)
+    messages = [payment("a"), payment("x", sent_at=1), payment("x", cents), payment("b")]
+    assert offsets_of(await ledger.feed(*messages)) == [1]
+    assert ledger.rows == ledger.keys == ["a", "b", "x"]
+
+
+@pytest.mark.parametrize("earlier", ["new", "duplicate", "without writes"])
+async def test_message_that_is_undone_alone_takes_effect_when_it_runs_again(ledger, earlier):
+    ledger.define()
+    if earlier == "duplicate":
+        await ledger.feed(payment("a"))
+    keys_at_each_run = []
+
+    def fails_once(element):
+        if element.id == "x":
+            with outside_transaction():
+                keys_at_each_run.append(ledger.keys)
+        return element.id == "x" and len(keys_at_each_run) == 1
+
+    ledger.fail_at(fails_once)
+    if earlier == "without writes":
+        ledger.define(writes=lambda each: each.id != "a")
+    assert await ledger.feed(payment("a"), payment("x"), payment("x"), payment("b")) == []
+    assert keys_at_each_run[1:] == [["a"]]
+    assert [each.id for [each] in ledger.calls] == ["a", "x", "x", "b"]
+    assert ledger.keys == ["a", "b", "x"]
+    assert ledger.rows == ledger.keys[earlier == "without writes" :]
+
+
+@pytest.mark.parametrize("mode", ["shared", "buffered"])
+async def test_batch_that_ends_early_records_only_what_it_has_reached(ledger, service, monkeypatch):
+    monkeypatch.setattr("saferetry._consumer.processing.batch._MAX_DURATION", -1)
+    ledger.define()
+    await ledger.feed(*(payment(each) for each in "abacdefghijklmnop"))
+    assert ledger.rows == ledger.keys == list("abcdefghijklmnop")
+    lookups = [each for each in service.log.commands("find") if each["find"] == "saferetry_records"]
+    assert [len(each["filter"]["_id"]["$in"]) for each in lookups] == [17, *[2] * 15, 1]
+
+
+@each_mode
+async def test_message_that_retry_on_repeats_keeps_its_key_free(ledger):
+    ledger.define(retry_on=TimeoutError, max_attempts=5)
+    failures = [True] * 3
+    ledger.fail_at(lambda each: each.id == "x" and failures and failures.pop(), TimeoutError)
+    assert await ledger.feed(payment("a"), payment("x"), payment("x"), payment("b")) == []
+    assert not failures
+    assert ledger.rows == ledger.keys == ["a", "b", "x"]
+
+
+@each_mode
+@pytest.mark.parametrize(
+    ("command", "needle"),
+    [
+        ("find", b"saferetry_records"),
+        ("insert", b"saferetry_records"),
+        ("commitTransaction", b""),
+    ],
+)
+async def test_lost_reply_beside_a_failing_message(ledger, service, command, needle):
+    ledger.define()
+    ledger.fail_at(lambda each: each.cents < 0)
+    service.proxy.arm(needle, command=command, times=2)
+    messages = [payment("a"), payment("a"), payment("x", -1), payment("b"), payment("x")]
+    assert offsets_of(await ledger.feed(*messages)) == [2]
+    assert service.proxy.hits == 2
+    assert ledger.rows == ledger.keys == ["a", "b", "x"]
+
+
+def let_rival_overtake(ledger, *messages, before=None):
+    """Let another partition process messages between the first lookup and the first write."""
+    service = ledger.service
+    loop = asyncio.get_running_loop()
+    has_begun = threading.Event()
+
+    async def overtake(element):
+        if not has_begun.is_set():
+            has_begun.set()
+            rival = asyncio.run_coroutine_threadsafe(ledger.feed(*messages), loop)
+            is_async = service.api.is_async
+            await done(asyncio.wrap_future(rival) if is_async else rival.result(PATIENCE))
+        if before is not None:
+            await before(element)
+
+    ledger.before_write = overtake
+
+
+@each_mode
+async def test_duplicate_that_another_worker_applies_meanwhile_is_rolled_back(ledger):
+    ledger.define()
+    await ledger.feed(payment("warm-up"))
+    let_rival_overtake(ledger, payment("a", partition=1), payment("c", partition=1))
+    assert await ledger.feed(payment("a"), payment("b"), payment("c")) == []
+    assert ledger.rows == ledger.keys == ["a", "b", "c", "warm-up"]
+
+
+@each_mode
+async def test_other_work_under_the_key_on_another_worker_makes_a_dead_letter(ledger):
+    ledger.define()
+    await ledger.feed(payment("warm-up"))
+    let_rival_overtake(ledger, payment("a", 1, partition=1))
+    [letter] = await ledger.feed(payment("a"), payment("b"))
+    assert type(letter.exception) is KeyReusedError
+    assert ledger.service.stored("cents") == [1, 500, 500]
+
+
+@each_mode
+async def test_message_that_fails_on_its_duplicates_writes_is_skipped(ledger, service):
+    async def take_receipt(element):
+        await service.insert(element.id, "receipts")
+
+    ledger.define()
+    service.plain_db.create_collection("receipts")
+    await ledger.feed(payment("warm-up"))
+    let_rival_overtake(ledger, payment("a", partition=1), before=take_receipt)
+    assert await ledger.feed(payment("a")) == []
+    assert ledger.rows == ["a", "warm-up"]
+
+
+@each_mode
+async def test_partitions_that_get_the_same_events_at_once(ledger):
+    ledger.define()
+    await ledger.feed(payment("warm-up"))
+    ids = list("abcdefgh")
+    logs = [ids, ids[::-1], ids]
+    feeds = [
+        ledger.feed(*(payment(each, partition=number) for each in log))
+        for number, log in enumerate(logs, 1)
+    ]
+    assert await asyncio.gather(*feeds) == [[], [], []]
+    assert ledger.rows == ledger.keys == [*ids, "warm-up"]
+
+
+@each_mode
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(each, marks=pytest.mark.slow) for each in range(1, 6))]
+)
+async def test_random_stream_ends_as_if_its_messages_had_run_one_by_one(ledger, seed):
+    chance = random.Random(seed)
+    stream = [
+        (f"p{chance.randrange(12)}", chance.choice([500] * 5 + [501, -1]), offset)
+        for offset in range(30)
+    ]
+    flaky = set(chance.sample(range(30), 6))
+
+    def fails(element):
+        is_flaky = element.sent_at in flaky
+        flaky.discard(element.sent_at)
+        if is_flaky:
+            raise TimeoutError
+        return element.cents < 0
+
+    applied, failed = {}, []
+    for key, cents, offset in stream:
+        if key not in applied and cents > 0:
+            applied[key] = cents
+        elif applied.get(key) != cents:
+            failed.append(offset)
+
+    ledger.define(retry_on=TimeoutError, max_consecutive_failures=None)
+    ledger.fail_at(fails)
+    letters = await ledger.feed(*(payment(key, cents, sent_at=at) for key, cents, at in stream))
+    assert offsets_of(letters) == failed
+    rows = ledger.service.plain_db.c.find()
+    assert sorted((row["id"], row["cents"]) for row in rows) == sorted(applied.items())
+    assert ledger.keys == sorted(applied)
