@@ -38,11 +38,11 @@ def open_transactions(server: Any, app_name: str) -> list[Any]:
     return [operation["lsid"] for operation in server.admin.aggregate(pipeline)]
 
 
-def abort_transactions(server: Any) -> None:
-    """Abort every transaction that is open on a mongod."""
+def abort_transactions(server: Any, **query: Any) -> None:
+    """Abort every transaction that is open on a mongod, or those that match a filter."""
     pipeline = [
         {"$currentOp": {"allUsers": True, "idleSessions": True}},
-        {"$match": {"transaction.parameters.autocommit": False}},
+        {"$match": {"transaction.parameters.autocommit": False, **query}},
     ]
     if sessions := [operation["lsid"] for operation in server.admin.aggregate(pipeline)]:
         server.admin.command("killAllSessionsByPattern", [{"lsid": each} for each in sessions])

@@ -18,6 +18,7 @@ from saferetry import App, Settings
 from saferetry.kafka import Budget
 from tests.support import CommandLog, random_name
 from tests.support.driving import Api, done
+from tests.support.sessions import abort_transactions
 
 CHANGE = {"$set": {"value": "old"}, "$inc": {"n": 1}}
 ASSIGNMENT = {"$set": {"value": "old"}}
@@ -70,6 +71,7 @@ def _lasting_transactions(server: Any) -> Iterator[None]:
     try:
         yield
     finally:
+        abort_transactions(server)  # a leftover would otherwise outlast the following tests
         server.admin.command({"setParameter": 1, _TRANSACTION_LIFETIME: before})
 
 

@@ -17,6 +17,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import product
 
+import pymongo
 import pytest
 from pymongo import DeleteOne, ReplaceOne
 from pymongo.errors import PyMongoError
@@ -36,6 +37,7 @@ from tests.suites.sharded.cells import (
     site,
 )
 from tests.support import CommandLog, eventually
+from tests.support.sessions import abort_transactions
 
 __all__ = ["site"]
 
@@ -103,13 +105,30 @@ async def try_in_vain(site, cell):
     return faults
 
 
-def store_newer_values(collection, cells):
+def store_newer_values(site, cells):
+    """Overwrite the documents that are not locked on purpose.
+
+    On a busy machine, a handler's first statement can arrive after its session was killed. Its
+    transaction never commits, but would keep its locks for the site's ten minutes.
+    """
     requests = []
     for cell in cells:
         keys = cell.documents
         requests += [ReplaceOne({"k": k}, document(k, "new"), upsert=True) for k in keys.others]
         requests.append(DeleteOne({"k": keys.absent}))
-    collection.bulk_write(requests, ordered=False)
+
+    def store():
+        for server in site.servers:
+            abort_transactions(server, appName={"$in": [cell.app_name for cell in cells]})
+        try:
+            with pymongo.timeout(GRACE):
+                return site.collection.bulk_write(requests, ordered=False)
+        except PyMongoError as exc:
+            if not exc.timeout:
+                raise
+            return None
+
+    eventually(store, 4 * GRACE)
 
 
 @pytest.mark.usefixtures("patient_handshakes")
@@ -140,7 +159,7 @@ async def test_call_that_has_raised_leaves_no_copy_to_undo_a_newer_write(api, si
             eventually(lambda: not copies(site, stoppable), GRACE)
         for name in copies(site, stoppable):
             faults[name].add("left a copy running")
-        store_newer_values(collection, cells)
+        store_newer_values(site, cells)
     eventually(lambda: not copies(site, cells))
 
     found = collection.find().to_list()
