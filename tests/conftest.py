@@ -201,11 +201,12 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
     """Fail a test that has passed without meeting the fault that it has set up.
 
-    A parallel run is exempt. Its workers compete for the cores, so a correct test's short deadline
-    can pass before the faulted command is sent.
+    The workers of a parallel run compete for the cores, so a correct test's short deadline can pass
+    before the faulted command is sent. Only there, a test with that marker is exempt.
     """
     is_parallel = hasattr(item.config, "workerinput")
-    with nullcontext() if is_parallel else faults.required_to_fire():
+    is_exempt = is_parallel and item.get_closest_marker("deadline_may_pass_first")
+    with nullcontext() if is_exempt else faults.required_to_fire():
         return (yield)
 
 

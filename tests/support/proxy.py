@@ -1,8 +1,4 @@
-"""The demo's proxy, with the further faults and ways of choosing a command that the tests need.
-
-A test can also run on the source of 0.5 or 0.6. Their proxy makes its own links, which call
-`_preamble`, `_should_drop` and `_record_hit`, so keep these names.
-"""
+"""The demo's proxy, with the further faults and ways of choosing a command that the tests need."""
 
 from __future__ import annotations
 
@@ -22,6 +18,7 @@ Mode = Literal[
 
 _NETWORK_MODES: frozenset[Mode] = frozenset({"silent", "refuse_hello", "refuse_new"})
 _FAULT_KIND = "the proxy's fault"
+_OUTAGE_KIND = "the proxy's outage"
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +114,7 @@ class Proxy(demo.Proxy):
                 for example, restart the server between a write and its retry.
         """
         if mode in _NETWORK_MODES:
+            faults.expect(_OUTAGE_KIND)
             self._configure(demo._no_fault, mode, every)
             return
         fault = Fault(mode, delay, on_hit)
@@ -163,15 +161,23 @@ class Proxy(demo.Proxy):
     def _new_link(self, client: socket.socket) -> _Link:
         return _Link(self, client, self._target_port)
 
+    def _should_refuse(self, connection_number: int) -> bool:
+        is_refused = super()._should_refuse(connection_number)
+        if is_refused:
+            faults.note_fired(_OUTAGE_KIND)
+        return is_refused
+
     def _should_drop(self, request: Frame | None) -> bool:
         """Return whether the network-wide mode drops `request`. Pass None for a reply."""
-        return self._network_mode == "silent" or (
+        is_dropped = self._network_mode == "silent" or (
             self._network_mode == "refuse_hello" and request is not None and request.is_handshake
         )
+        if is_dropped:
+            faults.note_fired(_OUTAGE_KIND)
+        return is_dropped
 
     def _record_hit(self, fault: Fault) -> None:
-        with self._lock:  # not through `super()`, which calls `on_hit` too in 0.5 and 0.6
-            self.hits += 1
+        super()._record_hit(fault)
         if fault.on_hit is not None:
             fault.on_hit()
 

@@ -1,10 +1,12 @@
 """A test fails if the fault that it has set up never fires."""
 
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import pytest
 from pymongo import MongoClient
 
+from tests.conftest import pytest_runtest_call
 from tests.support import app_name, fail_command, faults
 
 
@@ -20,6 +22,28 @@ def test_proxy_that_waits_for_another_command_fails_the_test(proxy, database_nam
     with MongoClient(network.uri()) as client, failing_for("the proxy's fault"):
         network.arm(command="update")
         client[database_name].orders.insert_one({})
+
+
+@pytest.mark.parametrize("mode", ["silent", "refuse_hello", "refuse_new"])
+def test_outage_that_no_client_meets_fails_the_test(proxy, mode):
+    with failing_for("the proxy's outage"):
+        proxy(mode=mode)
+
+
+@pytest.mark.parametrize(
+    ("marker", "is_parallel", "is_checked"),
+    [(None, True, True), ("marker", False, True), ("marker", True, False)],
+)
+def test_only_a_marked_test_of_a_parallel_run_is_exempt(marker, is_parallel, is_checked):
+    config = SimpleNamespace(workerinput={}) if is_parallel else SimpleNamespace()
+    markers = {"deadline_may_pass_first": marker}
+    call = pytest_runtest_call(SimpleNamespace(config=config, get_closest_marker=markers.get))
+    next(call)
+    faults.expect("the fault")
+
+    with pytest.raises(pytest.fail.Exception if is_checked else StopIteration):
+        next(call)
+    faults.allow_unfired()
 
 
 def test_failpoint_that_has_fired_does_not_excuse_one_for_another_command(
