@@ -134,6 +134,23 @@ def test_a_deserializers_data_becomes_the_annotated_model(registry, kind):
     assert received(Message[Pair], value, book)[0].value() == pair
 
 
+def test_a_header_can_choose_among_protobuf_types_that_a_deserializer_confuses(registry):
+    sent = [HttpHeader(**BOOK), AttributeContext.Resource(service="shop", name="book")]
+    payloads = [ProtobufSerializer(type(each), registry.connect())(each, CONTEXT) for each in sent]
+    readers = {type(each).__name__.encode(): ProtobufDeserializer(type(each)) for each in sent}
+    (confused,) = received(Message, readers[b"HttpHeader"], payloads[1])
+    assert confused.value() == HttpHeader(key="shop", value="book")
+
+    def decode(payload, context):
+        return readers[dict(context.headers)["type"]](payload, context)
+
+    messages = [
+        make_message(payload, topic="orders", headers={"type": name})
+        for payload, name in zip(payloads, readers, strict=True)
+    ]
+    assert [each.value() for each in received(Message, decode, *messages)] == sent
+
+
 def test_other_annotations_get_what_the_decoder_returns(registry):
     payload = serializer_for("avro", registry.connect())(BOOK)
     own = PlainPair(**BOOK)
