@@ -9,6 +9,8 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+from pymongo.database import Database
+
 from tests.suites.chaos.harness import Damage
 from tests.suites.chaos.numbering import Numbering
 from tests.support.broker import Broker
@@ -41,6 +43,11 @@ class Forwarding(Numbering):
     """A `Workload` whose final effect is a message that a `read_committed` consumer has seen."""
 
     worker = "tests.suites.chaos.outbox_worker"
+
+    @property
+    def database(self) -> Database[Any]:
+        """The app's database, as the majority has it."""
+        return self._database
 
     @contextmanager
     def watching_output(self, kafka: Broker) -> Iterator[None]:

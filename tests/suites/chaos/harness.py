@@ -18,7 +18,7 @@ from tests.suites.chaos.fleet import Fleet
 from tests.suites.chaos.traffic import Traffic
 from tests.support.broker import Broker
 
-_CONSUMERS = 3
+CONSUMERS = 3
 _PARTITIONS = 6
 # All durations are in seconds.
 _STALL_TIMEOUT = 55.0  # below the minute after which MongoDB frees a dead consumer's locks itself
@@ -119,11 +119,13 @@ class Harness:
         self.fleet = Fleet(folder, workload.command)
         self.traffic = Traffic(kafka.address, workload.name, _PARTITIONS, workload.progress)
 
-    def run(self, messages: int, faults: Sequence[Fault]) -> Report:
-        """Spread at least `messages` messages evenly over the faults."""
+    def run(
+        self, messages: int, faults: Sequence[Fault], is_idle: Callable[[], bool] = lambda: True
+    ) -> Report:
+        """Spread at least `messages` messages evenly over the faults, and then await `is_idle`."""
         strikes = []
         stalls = []
-        with self.fleet.running(_CONSUMERS), self.traffic.watched():
+        with self.fleet.running(CONSUMERS), self.traffic.watched():
             try:
                 with self.traffic.flowing():
                     self._wait_for_recovery()
@@ -131,6 +133,7 @@ class Harness:
                         self.traffic.quota = messages * number // len(faults)
                         strikes.append(self._strike(fault))
                 self.wait_until(lambda: self.traffic.processed >= self.traffic.produced, "the end")
+                self.wait_until(is_idle, "the service became idle")
             except StallError as exc:
                 stalls.append(str(exc))
         produced = self.traffic.produced

@@ -15,6 +15,8 @@ A message may be repeated only while partitions are offline, and only with its I
 control calls `Producer.produce` in its handler, and must do damage. A worker that ignores SIGTERM
 fails the run, which prints its Python stacks, and its native ones if gdb or lldb is installed.
 
+Every tenth message also has a webhook, which may be parked or postponed; see `outbox_calls.py`.
+
 The run also fails if a partition stands still for 55 seconds, which a MongoDB that is starved of
 CPU can cause. The report then counts what still waits in Kafka or in the outbox as missing. With
 three brokers, the workers use the classic protocol, because librdkafka can drop an assignment under
@@ -36,8 +38,9 @@ from pymongo import MongoClient
 
 from tests.suites.chaos import faults, outbox_faults
 from tests.suites.chaos.forwarding import Forwarding
-from tests.suites.chaos.harness import Damage, Fault, Harness, Report
+from tests.suites.chaos.harness import CONSUMERS, Damage, Fault, Harness, Report
 from tests.suites.chaos.modes import MODES
+from tests.suites.chaos.outbox_calls import Webhooks, has_no_waiting_call
 from tests.suites.chaos.outbox_worker import (
     AFTER_COMMIT,
     BEFORE_COMMIT,
@@ -133,9 +136,14 @@ def outbox_servers(topology: str, brokers: int = 1, *, is_short: bool = False) -
             schedule = [partial(faults.kill_broker, cluster)]
         with TemporaryDirectory(prefix="saferetry-chaos-") as folder:
             workload = new_workload(mode, settings, Path(folder))
-            with workload.watching_output(kafka):
+            database, webhooks = workload.database, Webhooks()
+            with workload.watching_output(kafka), webhooks.served(Path(folder)):
                 harness = Harness(kafka, workload, Path(folder))
-                report = harness.run(messages, schedule)
+                report = harness.run(messages, schedule, partial(has_no_waiting_call, database))
+                calls = database.saferetry_outbox.find({"call": {"$exists": True}})
+                lost_leases = CONSUMERS * len(schedule)
+                report.errors.extend(webhooks.errors(database.effects.find(), calls, lost_leases))
+                print(webhooks, flush=True)
                 return report, workload.verify(harness.traffic.produced, "read_uncommitted")
 
     with Broker(cluster) as kafka, _TOPOLOGIES[topology]() as (new_workload, mongodb_faults):

@@ -22,6 +22,7 @@ from saferetry import App
 from saferetry._runtime.signals import print_stacks_on_signal
 from tests.consumer.worker import Job, keep_reporting
 from tests.suites.chaos.modes import MODES, write_unread, writes_without_reading
+from tests.suites.chaos.outbox_calls import add_webhooks
 
 CONTROL = "control"  # the mode that produces in the handler, without the outbox
 
@@ -30,6 +31,7 @@ BEFORE_COMMIT = "before its Kafka commit"
 AFTER_COMMIT = "after its Kafka commit"
 
 _ROLLBACK_INTERVAL = 1_000  # messages of a partition
+_ROLLBACKS = (1, 20)  # within it; the second message has a webhook
 
 
 class RollbackError(Exception):
@@ -80,6 +82,7 @@ def forward(job: Job) -> None:
     if job.mode == CONTROL:
         publish = Producer({**job.kafka, "enable.idempotence": True, "log_level": 0}).produce
     member = Path(job.assignment)
+    record_webhook = add_webhooks(app, member.parent)
     rolled_back = set()
 
     @app.topic(job.name, retry_on=RollbackError, **options)
@@ -91,8 +94,9 @@ def forward(job: Job) -> None:
             effects = write_effects(client[job.name], messages)
         for effect in effects:
             publish(f"{job.name}.out", json.dumps(effect), key=str(effect["partition"]))
+            record_webhook(effect)
             position = (effect["partition"], effect["offset"])
-            if effect["offset"] % _ROLLBACK_INTERVAL == 1 and position not in rolled_back:
+            if effect["offset"] % _ROLLBACK_INTERVAL in _ROLLBACKS and position not in rolled_back:
                 rolled_back.add(position)
                 raise RollbackError
 

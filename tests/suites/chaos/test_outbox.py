@@ -7,6 +7,7 @@ import pytest
 
 from tests.suites.chaos.forwarding import OutputDamage, compare
 from tests.suites.chaos.outbox import outbox_servers
+from tests.suites.chaos.outbox_calls import Webhooks, webhook_of
 from tests.suites.chaos.outbox_faults import kill_relay, suspend_relay
 from tests.suites.chaos.outbox_worker import AFTER_COMMIT, BEFORE_COMMIT
 
@@ -44,3 +45,17 @@ def test_each_kind_of_damage_to_the_output_is_counted():
 def test_an_allowed_copy_must_keep_the_order(offsets, damage):
     seen = [{"_id": str(offset), "partition": 0, "offset": offset} for offset in offsets]
     assert compare(Counter({0: 3}), set("012"), seen, {(0, 1), (0, 2)}) == damage
+
+
+def test_each_kind_of_damage_to_the_webhooks_is_reported():
+    effects = [{"_id": f"effect-{offset}", "offset": offset} for offset in (0, 10, 20, 30)]
+    webhooks = Webhooks()
+    healthy, gone, seconds, date = map(webhook_of, effects)
+    for name in (healthy, gone, gone, seconds, seconds, date, "healthy/rolled-back"):
+        webhooks.answer(name)
+    assert webhooks.errors(effects, [], lost_leases=1) == [
+        "1 calls were not delivered",
+        "1 calls were made for a rolled-back attempt",
+        "1 calls are missing from the parked ones, or remain without cause",
+        "2 calls came against the partner's will",
+    ]
