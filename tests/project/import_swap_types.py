@@ -7,13 +7,15 @@ Each line with an ignore must be an error: both checkers report an ignore that i
 
 from collections.abc import Coroutine
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, assert_type
 
 from pymongo.errors import DuplicateKeyError
 from pymongo.operations import UpdateOne
 
 import saferetry as pymongo
-from saferetry import App, Settings
+from saferetry import App, Settings, best_effort_on_commit
+from saferetry.errors import ParkCall, PostponeCall
 from saferetry.testing import deliver_twice, make_message
 
 app = App("shop")
@@ -78,6 +80,27 @@ def notify(order: str) -> Any: ...
 
 @app.after_commit(lease=300)
 def ship(order: str) -> Any: ...
+
+
+def a_callbacks_arguments_are_checked() -> None:
+    def count(units: int, *, function: str = "") -> int:
+        return units + len(function)
+
+    async def count_async(units: int) -> None:
+        print(units)
+
+    assert_type(best_effort_on_commit(count, 3, function="meter"), None)
+    assert_type(pymongo.best_effort_on_commit(count_async, units=3), None)
+    best_effort_on_commit(count, "3")  # type: ignore[arg-type]
+    best_effort_on_commit(count)  # type: ignore[call-arg]
+    best_effort_on_commit(count(3))  # type: ignore[arg-type]
+
+
+def a_call_is_parked_or_postponed(headers: dict[str, str]) -> list[Exception]:
+    assert_type(PostponeCall(1.5).retry_after, float | timedelta | str | None)
+    PostponeCall(headers)  # type: ignore[arg-type]
+    PostponeCall()  # type: ignore[call-arg]
+    return [ParkCall(), PostponeCall(timedelta(hours=1)), PostponeCall(headers.get("Retry-After"))]
 
 
 def names_keep_their_types(users: pymongo.collection.Collection[dict[str, Any]]) -> None:

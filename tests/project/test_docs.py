@@ -215,7 +215,8 @@ def test_the_tables_of_the_reference_agree_with_the_code() -> None:
         for error in (getattr(errors, name) for name in errors.__all__)
         if error.__module__ == errors.__name__
     }
-    own_errors = own_names - {errors.may_have_been_applied.__name__}
+    # The table has only what saferetry itself raises.
+    own_errors = own_names - {"may_have_been_applied", "ParkCall", "PostponeCall"}
     assert set(re.findall(r"^\| `(\w+Error)` \|", REFERENCE, re.MULTILINE)) == own_errors
     assert set(re.findall(r"^::: saferetry\.errors\.(\w+)$", API, re.MULTILINE)) == own_names
 

@@ -18,8 +18,9 @@ import pytest
 from pymongo.errors import AutoReconnect, InvalidOperation, OperationFailure
 
 from saferetry import App, MongoClient, Settings
-from saferetry.errors import TransactionUsageError
+from saferetry.errors import ParkCall, PostponeCall, TransactionUsageError
 from saferetry.testing import drain, lose_reply
+from tests.outbox.partner import GONE, busy, serving
 from tests.support import fail_command
 from tests.support.manual import BLOCK, ROOT
 
@@ -187,6 +188,14 @@ def test_a_rerun_omits_the_customer_only_with_a_cache(shop, stored, title, expec
     define(shop, "Keep state", title)
     shop.register("request-7", "ada")
     assert stored.customers.count_documents({}) == expected
+
+
+def test_a_rerun_does_not_reach_the_counter(shop):
+    counted = []
+    around_first_attempts(shop.app, roll_back)
+    define(shop, "Keep state", "Counter", units_total=SimpleNamespace(inc=counted.append))
+    shop.meter("event-7", 3)
+    assert counted == [3]
 
 
 @wrong_and_right(0, 2)
@@ -410,3 +419,24 @@ def test_the_poll_budgets_recipe_processes_each_message(load, shop, stored):
     loop = load("budgeted_loop", blocks_of("deadlines.md")["budgeted_loop.py"])
     copy_context().run(loop.process_poll, [{"_id": 1}, {"_id": 2}], shop.db.orders.insert_one)
     assert stored.orders.distinct("_id") == [1, 2]
+
+
+# The outbox's webhook
+
+
+@pytest.mark.parametrize(
+    ("answer", "error", "parked"), [(GONE, ParkCall, 1), (busy("3600"), PostponeCall, 0)]
+)
+def test_the_webhook_obeys_its_receiver(load, monkeypatch, answer, error, parked):
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    blocks = blocks_of("outbox.md")
+    orders = load("orders", blocks["orders.py"])
+    webhooks = load("webhooks", blocks["webhooks.py"])
+    with orders.client, serving(lambda _name: answer) as partner:
+        announce = orders.app.once(key="url", name="announce")(
+            lambda url: webhooks.send_webhook(url)  # noqa: PLW0108 - a handler of its own
+        )
+        announce(f"http://127.0.0.1:{partner.port}/orders")
+        with pytest.raises(error):
+            drain(orders.app)
+        assert (orders.app.backlog()["parked"], partner.requests.total()) == (parked, 1)

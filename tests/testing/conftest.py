@@ -38,3 +38,9 @@ def in_memory(api: Api) -> Shop:
 @pytest.fixture
 def on_server(api: Api, mongod: Mongod, database_name: str) -> Shop:
     return Shop(api, api.client(mongod.uri), database_name)
+
+
+@pytest.fixture(params=["in_memory", pytest.param("on_server", marks=pytest.mark.server)])
+def shop(request: pytest.FixtureRequest, api: Api) -> Shop:
+    """Each of the two in turn."""
+    return request.getfixturevalue(request.param)

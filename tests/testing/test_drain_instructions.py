@@ -9,11 +9,6 @@ from tests.outbox.partner import GONE, OK, busy, post, serving
 from tests.support.driving import done
 
 
-@pytest.fixture(params=["in_memory", pytest.param("on_server", marks=pytest.mark.server)])
-def shop(request, api):
-    return request.getfixturevalue(request.param)
-
-
 async def record(shop, work):
     notify = shop.app.after_commit(retry_for=7_200)(shop.api.function(work))
 
