@@ -16,7 +16,7 @@ from saferetry._consumer.admin.redrive import DeadLetterQueue, LetterFilter
 from saferetry._registry import registry_of
 from saferetry.errors import ConfigurationError
 from tests.cli.shop_commands import cli, fail, store_offset, text_of
-from tests.consumer.dead_letters import open_queue
+from tests.consumer.dead_letters import open_queue, write_letter_of_0_2
 from tests.support import fail_command
 
 __all__ = ["cli", "fail"]
@@ -91,6 +91,30 @@ def test_redrive_shows_the_whole_exception_but_does_not_log_it(shop, fail, cli, 
     assert set(re.findall(r'File "(.*?)"', errors + caplog.text)) == {__file__}
     assert "offset 0: LookupError" in caplog.text
     assert "no price" not in caplog.text
+
+
+@pytest.mark.parametrize("command", ["list", "show", "redrive", "discard"])
+def test_old_messages_that_have_just_failed_are_counted_outside_the_filter(app, fail, cli, command):
+    fail(age=7200)
+    fail(age=7200)
+    output = text_of(cli(app, f"dead-letters {command}", "--since", "1h"))
+    assert "no dead letters match; 2 waiting outside the filter" in output
+    assert "a message's own timestamp, not the time of its failure" in output
+
+
+def test_only_waiting_messages_are_counted_outside_the_filter(shop, app, fail, cli):
+    fail(ValueError())
+    fail()
+    fail()
+    fail(is_kept=False)
+    fail()
+    write_letter_of_0_2(shop, 0, error="unknown")  # second letters of two messages
+    write_letter_of_0_2(shop, 1, error="unknown")
+    cli(app, "dead-letters discard", f"{shop.name}/0/2", "--yes")
+    output = text_of(cli(app, "dead-letters list", "--error", "ValueError"))
+    assert "1 waiting; 2 waiting outside the filter" in output
+    assert "timestamp" not in output
+    assert "outside" not in text_of(cli(app, "dead-letters list"))
 
 
 def test_since_and_until_take_an_age(shop, app, fail, cli):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 
-from saferetry import App, AsyncMongoClient, MongoClient
+from saferetry import App, AsyncMongoClient, MongoClient, events
 
 NAME = os.environ["SHOP_NAME"]
 DATABASE = os.environ["SHOP_DATABASE"]
@@ -23,6 +23,8 @@ def sync_app() -> App:
         if str(message.value()) == os.environ.get("SHOP_KILL_AT"):
             os.kill(os.getpid(), signal.SIGKILL)
 
+    if "SHOP_KILL_WHEN_DONE" in os.environ:
+        events.listen(lambda event: event.kind == "done" and os.kill(os.getpid(), signal.SIGKILL))
     return app
 
 

@@ -1,7 +1,8 @@
-"""Remembering any number of messages in a fixed amount of memory."""
+"""Digests, by which commands remember any number of messages in a fixed amount of memory."""
 
 from __future__ import annotations
 
+import hashlib
 import sqlite3
 import tempfile
 from collections.abc import Iterator
@@ -41,6 +42,11 @@ class DigestTable:
     def close(self) -> None:
         """Free the memory and the file."""
         self._database.close()
+
+
+def hash_of_value(value: bytes) -> str:
+    """Return what identifies a corrected value: its SHA-256, as `sha256sum` prints it."""
+    return hashlib.sha256(value).hexdigest()
 
 
 def _location() -> str:
