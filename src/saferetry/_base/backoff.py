@@ -67,7 +67,7 @@ PACED_CALL = Backoff(multiplier=0.14, max=0.14)  # for each call that is failing
 TRANSACTION = Backoff(multiplier=0.001, max=0.5)  # a replay, a commit, or a rerun of the handler
 WRITE_CONFLICT = Backoff(multiplier=0.001, max=1.0)  # by the first call in a queue
 LONG_CONFLICT = Backoff(multiplier=0.04, max=0.04, fixed=0.14)  # the most once it has waited long
-OVERLOAD = Backoff(multiplier=0.1, max=1.0)  # a replay after the server has shed load
+OVERLOAD = Backoff(multiplier=0.1, max=1.0)  # a replay after load shedding or a rejected login
 RELEASE = Backoff(multiplier=0.001, max=0.1)  # an abort that has not arrived
 LATE_RELEASE = Backoff(multiplier=2.0, max=30.0, jitter=0.5)  # of what that has left open
 NESTED_CALL = Backoff(multiplier=0.001, max=0.05)  # behind another task of the same handler
