@@ -163,6 +163,17 @@ def test_only_the_message_that_fails_again_stays_waiting(letters, options):
     assert letters.effects == letters.marked == [n for n in range(20) if n not in blamed]
 
 
+def test_a_message_that_fails_again_runs_no_healthy_one_again(letters):
+    def reject(number):
+        if number == 5:
+            raise KeyError(number)
+
+    letters.handle(max_batch_size=8)
+    letters.on_message = reject
+    letters.redrive(letters.fail(8))
+    assert [offset for ((_, offset),) in letters.calls] == [0, 1, 2, 3, 4, 5, 5, 6, 7]
+
+
 def test_a_batch_that_runs_out_of_time_marks_only_what_it_has_delivered(letters, monkeypatch):
     def be_slow(number):
         monkeypatch.setattr(batch, "_MAX_DURATION", -1 if number == 4 else math.inf)
