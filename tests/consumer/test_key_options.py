@@ -1,5 +1,7 @@
 """A wrong use of a topic's `key=` is refused when the handler is defined."""
 
+from dataclasses import dataclass
+
 import pytest
 from pydantic import BaseModel
 
@@ -65,6 +67,69 @@ def test_unsuitable_options_are_refused(app, function, options, problem):
     with pytest.raises(ConfigurationError, match=problem):
         app.topic("orders", **options)(function)
     assert not registry_of(app).topics
+
+
+class Refund(BaseModel):
+    order: Order | None
+    details: dict
+
+    @property
+    def reference(self): ...
+
+
+class Open(BaseModel, extra="allow"): ...
+
+
+@dataclass
+class Parcel:
+    id: str
+
+
+@dataclass
+class Computed:
+    def __post_init__(self):
+        self.id = "a"
+
+
+def taking(annotation):
+    def handle(event): ...
+
+    handle.__annotations__["event"] = annotation
+    return handle
+
+
+@pytest.mark.parametrize(
+    ("annotation", "options", "problem"),
+    [
+        (Order, {"key": "event.Id"}, "key names 'event.Id', but Order has no 'Id'.* id, cents"),
+        (Order, {"same": ("event.cent",)}, "same names 'event.cent', but Order has no 'cent'"),
+        (list[Parcel], {"key": "event.idd", "batch": True}, "Parcel has no 'idd'"),
+        (Refund, {"key": "event.order.idd"}, "Order has no 'idd'"),
+        (Order | Refund, {"key": "event.idd"}, r"Order \| Refund has no 'idd'"),
+        (Refund, {"key": "event.order"}, 'a whole model: name its ID, as in "event.order.id"'),
+        (Order, {"key": "event"}, "a whole model"),
+    ],
+)
+def test_path_that_no_payload_can_have_is_refused(app, annotation, options, problem):
+    with pytest.raises(ConfigurationError, match=problem):
+        app.topic("orders", **{"key": "event.id", "same": (), **options})(taking(annotation))
+
+
+@pytest.mark.parametrize(
+    ("annotation", "path"),
+    [
+        (Refund, "event.reference"),
+        (Refund, "event.details.anything"),
+        (Order | Refund, "event.order.id"),
+        (Open, "event.id"),
+        (Computed, "event.id"),
+        (dict, "event.id"),
+        (str, "event"),
+    ],
+)
+def test_path_that_a_payload_may_have_is_accepted(app, annotation, path):
+    app.topic("orders", key=path, same=(path, "event"))(taking(annotation))
+    assert len(registry_of(app).topics) == 1
 
 
 @pytest.mark.parametrize("name", ["", None, b"id"])

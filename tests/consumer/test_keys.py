@@ -4,11 +4,12 @@ import datetime as dt
 import logging
 import math
 from typing import Literal
+from uuid import UUID, uuid4
 
 import pytest
 from bson import json_util
 from bson.codec_options import TypeDecoder, TypeRegistry
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 from saferetry import App, Message, header
 from saferetry.errors import KeyReusedError, SafeRetryError
@@ -106,9 +107,10 @@ class Cancelled(BaseModel):
         ("payment.tags", {"tags": ["x", "y"]}, {"tags": ["y", "x"]}, {"tags": ["x", "z"]}),
         ("payment.row", {"row": {"n": 1, "m": 2}}, {"row": {"m": 2.0, "n": 1}}, {"row": {"n": 2}}),
         ("payment.row.n", {"row": {"n": 20}}, {"row": {"n": 20.0}}, {"row": {"n": "20"}}),
+        ("payment.row.n", {"row": {"n": 2**40}}, {"row": {"n": 2.0**40}}, {"row": {"n": 0.5}}),
         ("payment.row.n", {"row": None}, {}, {"row": {"n": 0}}),
     ],
-    ids=["class", "set", "mapping", "number", "through none"],
+    ids=["class", "set", "mapping", "number", "large number", "through none"],
 )
 async def test_what_same_compares(ledger, same, first, duplicate, other):
     ledger.define(takes=Created | Cancelled, same=(same,))
@@ -184,6 +186,33 @@ async def test_message_without_a_usable_key_fails(ledger):
     for letter, reason in zip(letters, reasons, strict=True):
         assert reason in str(letter.exception)
     assert ledger.rows == ledger.keys == ["a", "y" * 1000]
+
+
+class Defaulted(BaseModel):
+    id: UUID = Field(default_factory=uuid4)
+    tenant: str = "main"
+
+
+@pytest.mark.parametrize(
+    ("key", "failed"),
+    [("payment.id", [1]), ("payment.tenant", [0]), (("payment.tenant", "payment.id"), [1])],
+    ids=str,
+)
+async def test_models_default_is_no_key(ledger, key, failed):
+    ledger.define(takes=Defaulted, key=key, same=(), writes=lambda _: False)
+    letters = await ledger.feed({"id": str(uuid4())}, {"tenant": "b"})
+    assert [letter.message.offset() for letter in letters] == failed
+    assert "which this message lacks" in str(letters[0].exception)
+
+
+async def test_log_explains_a_refused_key_but_hides_the_error_of_a_key_function(ledger, caplog):
+    ledger.define()
+    await ledger.feed(payment("a"), payment("a", 501), payment(None))
+    assert "the message at payments/0/0 had this idempotency key" in caplog.text
+    assert "not NoneType. Give the work its own ID" in caplog.text
+    ledger.define(key=lambda each: int(each.id))
+    assert errors_of(await ledger.feed(payment("alice"))) == [ValueError]
+    assert "alice" not in caplog.text
 
 
 @each_mode
@@ -353,7 +382,7 @@ async def test_record_has_the_documented_fields(ledger, service, given, days):
         "_id": {"app": service.app.name, "handler": "book", "key": "a"},
         "origin": "payments/0/0",
         "payload": bytes.fromhex("96cdc9fcb5052a9eedf7f8331234707a"),
-        "same": {"/cents": bytes.fromhex("e6e9c104495c3a6d91c50c06bc0cd48b")},
+        "same": {"/cents": bytes.fromhex("aa9c86944e06907c4dbf560d8fc3bb0b")},
     }
 
 

@@ -14,7 +14,9 @@ from saferetry._base.signatures import signature_of
 from saferetry._consumer.decoding import Decoder, Passing
 from saferetry._consumer.key_content import CONTENT_FIELDS, ContentRule
 from saferetry._consumer.key_options import Same, check_fit
+from saferetry._consumer.key_paths import DefaultedKeys, check_key_path, check_path
 from saferetry._driver.types import Document
+from saferetry._error_details import free_of_data
 from saferetry._idempotency.handler import Handler
 from saferetry._idempotency.store import RecordStore
 from saferetry._identity.argument_paths import ArgumentPath
@@ -86,12 +88,18 @@ class TopicKeys:
         self.rule = KeyRule(key, signature, origin)
         self.is_in_header = isinstance(key, HeaderKey)
         self.records = records
-        self._content = ContentRule(
-            same if callable(same) else [ArgumentPath(x, signature, origin, "same") for x in same],
-            origin,
-            takes_messages=passing is Passing.MESSAGE,
+        selection = (
+            same if callable(same) else [ArgumentPath(x, signature, origin, "same") for x in same]
         )
+        annotation = Any if decoder is None else decoder.annotation
+        for path in self.rule.paths:
+            check_key_path(path, annotation, f"{origin}: key")
+        for path in () if callable(selection) else selection:
+            check_path(path, annotation, f"{origin}: same")
+        self._content = ContentRule(selection, origin, takes_messages=passing is Passing.MESSAGE)
+        self._defaulted = DefaultedKeys(self.rule.paths, annotation, origin)
         self._origin = origin
+        self._function = f"topic {topic}"
         self._parameter = handler.first_parameter
 
     def claim_of(self, app: str, message: Message, argument: object) -> Claim:
@@ -103,18 +111,20 @@ class TopicKeys:
             Exception: The key function has raised it.
         """
         key = self.rule.key_of({self._parameter: message if self.is_in_header else argument})
+        self._defaulted.check(argument)
         if len(key) > _MAX_KEY_LENGTH:
-            raise UnusableValueError(
+            problem = (
                 f"{self._origin}: the idempotency key has {len(key):,} characters, and a topic's "
                 f"limit is {_MAX_KEY_LENGTH:,}: use an ID, or a SHA-256 of what identifies the work"
             )
+            raise free_of_data(UnusableValueError(problem))
         origin = origin_of(message)
         record: dict[str, Any] = {
             "_id": {"app": app, "handler": self.name, "key": key},
             ORIGIN_FIELD: origin,
         }
         if self.has_default_name:  # `@app.once` then notices if it has this name by chance
-            record["function"] = f"topic {self.name}"
+            record["function"] = self._function
         if key == origin:  # a recreated topic uses its positions again
             record[TIMESTAMP_FIELD] = message.timestamp()[1]
         self._content.add_copy_hashes(record, message)
@@ -130,29 +140,30 @@ class TopicKeys:
         Raises:
             KeyReusedError: The message is other work.
         """
-        timestamp = claim.record.get(TIMESTAMP_FIELD)
-        if timestamp is not None and first.get(TIMESTAMP_FIELD, timestamp) != timestamp:
-            raise KeyReusedError(
-                f"{self._origin}: this message's key is its position, and another message was "
-                "processed there. If the topic was recreated, give it a new name=..., which "
-                "forgets its completed work"
-            )
-        if ORIGIN_FIELD not in first:
-            self._check_adoption()
-        elif difference := self._content.difference(claim.record, first):
-            raise KeyReusedError(
-                f"{self._origin}: the message at {first[ORIGIN_FIELD]} had this idempotency key "
-                f"and {difference}. If this one is new work, it needs an ID of its own. If key= "
-                "was wrong, correct it and also set a new name=..., because old and new keys can "
-                "collide. If it is a duplicate, it is done: discard it, and leave what differs "
-                "out of same="
-            )
+        if problem := self._explain_reuse(claim.record, first):
+            raise free_of_data(KeyReusedError(f"{self._origin}: {problem}"))
 
-    def _check_adoption(self) -> None:
-        """Let a record of `@app.once` count as done, if the topic has asked for that name."""
-        if self.has_default_name:
-            raise KeyReusedError(
-                f"{self._origin}: an @app.once function called {self.name!r}, like the topic, has "
-                f"used this idempotency key. If it did this topic's work, pass name={self.name!r}. "
-                "Otherwise give the topic another name=..., which forgets its completed work"
+    def _explain_reuse(self, record: Document, first: Document) -> str | None:
+        timestamp = record.get(TIMESTAMP_FIELD)
+        if timestamp is not None and first.get(TIMESTAMP_FIELD, timestamp) != timestamp:
+            return (
+                "this message's key is its position, and another message was processed there. If "
+                "the topic was recreated, give it a new name=..., which forgets its completed work"
             )
+        if ORIGIN_FIELD not in first:  # it counts as done if the topic has asked for that name
+            return self._explain_namesake() if self.has_default_name else None
+        if (difference := self._content.difference(record, first)) is None:
+            return None
+        return (
+            f"the message at {first[ORIGIN_FIELD]} had this idempotency key and {difference}. If "
+            "this one is new work, it needs an ID of its own. If key= was wrong, correct it and "
+            "also set a new name=..., because old and new keys can collide. If it is a duplicate, "
+            "it is done: discard it, and leave what differs out of same="
+        )
+
+    def _explain_namesake(self) -> str:
+        return (
+            f"an @app.once function called {self.name!r}, like the topic, has used this "
+            f"idempotency key. If it did this topic's work, pass name={self.name!r}. Otherwise "
+            "give the topic another name=..., which forgets its completed work"
+        )

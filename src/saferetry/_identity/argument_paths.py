@@ -8,6 +8,8 @@ from collections.abc import Mapping
 from saferetry._base.blame import UnusableValueError
 from saferetry._base.objects import is_cached_property
 from saferetry._base.validation import require
+from saferetry._error_details import free_of_data
+from saferetry._values.models import is_mere_model_class
 
 
 class ArgumentPath:
@@ -40,13 +42,11 @@ class ArgumentPath:
         Raises:
             TypeError: the argument has nothing at this path.
         """
-        value = argument
-        for step in self.steps:
-            try:
-                value = _member_of(value, step)
-            except (KeyError, AttributeError):
-                raise TypeError(self._explain("the idempotency key is", value, step)) from None
-        return value
+        return self._follow(argument, self.steps)
+
+    def owner_in(self, argument: object) -> object:
+        """Return the object in which `key_in` takes its last step, and raise as that does."""
+        return self._follow(argument, self.steps[:-1])
 
     def compared_in(self, argument: object) -> object:
         """Return the value for `same=`. A path through None, such as a deleted row, gives None.
@@ -61,7 +61,17 @@ class ArgumentPath:
             try:
                 value = _member_of(value, step)
             except (KeyError, AttributeError):
-                raise UnusableValueError(self._explain("same names", value, step)) from None
+                problem = self._explain("same names", value, step)
+                raise free_of_data(UnusableValueError(problem)) from None
+        return value
+
+    def _follow(self, value: object, steps: list[str]) -> object:
+        for step in steps:
+            try:
+                value = _member_of(value, step)
+            except (KeyError, AttributeError):
+                problem = self._explain("the idempotency key is", value, step)
+                raise free_of_data(TypeError(problem)) from None
         return value
 
     def _explain(self, subject: str, value: object, step: str) -> str:
@@ -86,12 +96,13 @@ def require_parameter(name: str, signature: inspect.Signature, option: str) -> N
 
 def _member_of(value: object, name: str) -> object:
     """Return an object's attribute, or a mapping's item, or else that mapping's property."""
-    if isinstance(value, Mapping):
+    kind: type = type(value)
+    if not is_mere_model_class(kind) and isinstance(value, Mapping):  # the first check is faster
         try:
             return value[name]
         except KeyError:
             # Not any attribute: a missing item named "items" or "values" would give a method.
-            is_property = isinstance(getattr(type(value), name, None), property)
+            is_property = isinstance(getattr(kind, name, None), property)
             if not (is_property or is_cached_property(value, name)):
                 raise
     return getattr(value, name)

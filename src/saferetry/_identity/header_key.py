@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from saferetry._base.validation import require
+from saferetry._error_details import free_of_data
 from saferetry._identity.messages import message_of
 from saferetry.errors import ConfigurationError
 
@@ -32,9 +33,8 @@ class HeaderKey:
             )
         if value := dict(identity.headers).get(self.name):
             return value
-        raise TypeError(
-            f"the idempotency key is the header {self.name!r}, which is missing or empty"
-        )
+        problem = f"the idempotency key is the header {self.name!r}, which is missing or empty"
+        raise free_of_data(TypeError(problem))
 
 
 def header(name: str) -> Callable[[Any], object]:

@@ -1,0 +1,137 @@
+"""What the type of a topic's payload says about the paths in `key=` and `same=`.
+
+A misspelt path would fail every message, so it is refused when the handler is defined. That needs
+proof: a path passes if the type is anything but a model whose attributes are all declared.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from types import NoneType
+from typing import Annotated, Any, get_args, get_origin
+
+from saferetry._base.validation import require
+from saferetry._error_details import free_of_data
+from saferetry._identity.argument_paths import ArgumentPath
+from saferetry._values.hints import members_of
+from saferetry._values.models import (
+    dataclass_fields,
+    is_mere_model_class,
+    is_pydantic_class,
+    is_pydantic_model,
+    pydantic_fields,
+)
+from saferetry.errors import ConfigurationError
+
+
+def check_path(path: ArgumentPath, annotation: Any, subject: str) -> None:
+    """Raise a `ConfigurationError` if no value of this type has anything at the path."""
+    for count, step in enumerate(path.steps):
+        owners = _types_at(annotation, path.steps[:count])
+        if owners and all(_lacks(owner, step) for owner in owners):
+            names = dict.fromkeys(name for owner in owners for name in _fields_of(owner))
+            raise ConfigurationError(
+                f"{subject} names {path.text!r}, but "
+                f"{' | '.join(owner.__name__ for owner in owners)} has no {step!r}. Its fields "
+                f"are: {', '.join(names)}"
+            )
+
+
+def check_key_path(path: ArgumentPath, annotation: Any, subject: str) -> None:
+    """Like `check_path`, and also refuse a path that ends at a model, which is no key."""
+    check_path(path, annotation, subject)
+    ends = _types_at(annotation, path.steps)
+    require(
+        not (ends and all(map(_is_closed, ends))),
+        f"{subject} names {path.text!r}, which is a whole model: name its ID, as in "
+        f'"{path.text}.id"',
+    )
+
+
+class DefaultedKeys:
+    """Finds the messages that lack their key, although a model's default has hidden that.
+
+    A default factory would give each copy another key, and a constant all such messages the same.
+
+    Args:
+        paths: Those of `key=`. One of several may have a constant, such as a default tenant.
+        annotation: The type of the payload.
+        origin: The handler's name for error messages.
+    """
+
+    def __init__(self, paths: Sequence[ArgumentPath], annotation: Any, origin: str) -> None:
+        self._origin = origin
+        self._paths = [
+            path
+            for path in paths
+            if path.steps
+            and any(
+                _has_default(owner, path.steps[-1], or_constant=len(paths) == 1)
+                for owner in _types_at(annotation, path.steps[:-1])
+            )
+        ]
+
+    def check(self, argument: object) -> None:
+        """Raise `TypeError` if the key of a decoded value did not come from its payload."""
+        for path in self._paths:
+            owner: Any = path.owner_in(argument)
+            name = path.steps[-1]
+            is_field = is_pydantic_model(owner) and name in pydantic_fields(type(owner))
+            if is_field and name not in owner.model_fields_set:
+                raise free_of_data(
+                    TypeError(
+                        f"{self._origin}: the idempotency key is {path.text!r}, which this message "
+                        "lacks. A field's default cannot tell its duplicates from other messages"
+                    )
+                )
+
+
+def _types_at(annotation: Any, steps: Sequence[str]) -> list[Any]:
+    """Return the types that the value at a path can have, apart from None; `Any` if unknown."""
+    if get_origin(annotation) is Annotated:
+        return _types_at(get_args(annotation)[0], steps)
+    members = members_of(annotation)
+    if len(members) > 1:
+        return [kind for each in members if each is not NoneType for kind in _types_at(each, steps)]
+    if not steps:
+        return [annotation]
+    if _lacks(annotation, steps[0]):
+        return []
+    field = _fields_of(annotation).get(steps[0]) if _is_model(annotation) else None
+    if field is None:
+        return [Any]
+    return _types_at(field.annotation if is_pydantic_class(annotation) else field.type, steps[1:])
+
+
+def _is_model(kind: Any) -> bool:
+    return isinstance(kind, type) and is_mere_model_class(kind)
+
+
+def _fields_of(kind: type) -> Mapping[str, Any]:
+    return pydantic_fields(kind) if is_pydantic_class(kind) else dataclass_fields(kind)
+
+
+def _is_closed(kind: Any) -> bool:
+    """Return whether a type is a model whose instances have only what it declares."""
+    if not _is_model(kind) or kind.__subclasses__():
+        return False
+    own_classes = [base for base in kind.__mro__ if not base.__module__.startswith("pydantic.")]
+    hooks = ("__getattr__", "__post_init__", "model_post_init")
+    config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", None) or {}
+    return config.get("extra") != "allow" and not any(
+        hook in vars(base) for base in own_classes for hook in hooks
+    )
+
+
+def _lacks(kind: Any, name: str) -> bool:
+    return _is_closed(kind) and name not in _fields_of(kind) and name not in dir(kind)
+
+
+def _has_default(kind: Any, name: str, *, or_constant: bool) -> bool:
+    field = pydantic_fields(kind).get(name) if _is_model(kind) and is_pydantic_class(kind) else None
+    if field is None or field.is_required():
+        return False
+    if field.default_factory is None:
+        return or_constant
+    # A factory that takes the other fields can derive one ID for all copies.
+    return not getattr(field, "default_factory_takes_validated_data", False)
