@@ -11,7 +11,7 @@ from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from prometheus_client import CollectorRegistry
 
 from saferetry import App, events, metrics
-from saferetry.testing import MockClient
+from saferetry.testing import MockClient, feed
 from tests.support import random_name
 
 
@@ -74,6 +74,43 @@ def test_opentelemetry_counts_events_by_kind_and_measures_call_duration(
     (duration,) = points["saferetry.record"]
     assert duration.count == 1
     assert duration.explicit_bounds[0] == 0.005
+    provider.shutdown()
+
+
+@pytest.mark.parametrize("options", [{}, {"max_batch_size": 50}, {"batch": True}], ids=str)
+@pytest.mark.parametrize("fallback", [{"dead_letters": "dead"}, {"on_failure": lambda _: None}])
+def test_both_count_each_message_of_a_topic_once(monkeypatch, options, fallback) -> None:
+    monkeypatch.setattr(events, "_listeners", set())
+    registry = CollectorRegistry()
+    metrics.to_prometheus(registry)
+    reader = InMemoryMetricReader()
+    provider = MeterProvider([reader])
+    metrics.to_opentelemetry(provider.get_meter("test"))
+    client = MockClient()
+    app = App("billing", client, database=random_name("shop"))
+
+    @app.once(key="number")
+    def book(number: int) -> None:
+        client.shop.usage.insert_one({"share": 1 / number})
+
+    @app.topic("usage", key=lambda each: each.value().decode(), same=(), **options, **fallback)
+    def on_usage(given) -> None:
+        for message in given if options.get("batch") else [given]:
+            book(int(message.value()))
+
+    feed(app, "usage", *(b"%d" % number for number in [*range(1, 21), 0, 7, 8, *range(21, 31)]))
+    book(99)
+
+    expected = {"done": 30, "skipped": 2, "failed": 1}
+    labels = {"app": "billing", "topic": "usage"}
+    (family,) = [each for each in registry.collect() if each.name == "saferetry_messages"]
+    totals = [each for each in family.samples if each.name == "saferetry_messages_total"]
+    assert {each.labels["kind"]: each.value for each in totals} == expected
+    assert all(labels.items() <= each.labels.items() for each in totals)
+    data: Any = reader.get_metrics_data()
+    exported = {metric.name: metric for metric in data.resource_metrics[0].scope_metrics[0].metrics}
+    points = exported["saferetry.messages"].data.data_points
+    assert {point.attributes["kind"]: point.value for point in points} == expected
     provider.shutdown()
 
 

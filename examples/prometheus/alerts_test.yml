@@ -310,6 +310,10 @@ tests:
         values: 0x19 stale 0x30
       - series: saferetry_contention_seconds_sum{app="shop", handler="add", collection="shop.stock", instance="a"}
         values: 900+6x19 stale 1026+6x30
+      - series: saferetry_messages_total{kind="done", app="shop", topic="orders", instance="a"}
+        values: 100+6x19 stale 226+6x30
+      - series: saferetry_messages_total{kind="failed", app="shop", topic="orders", instance="a"}
+        values: 20x19 stale 20x30
     promql_expr_test: &nothing_fires
       - expr: count_over_time(ALERTS{alertstate="firing"}[35m])
         eval_time: 50m
@@ -348,6 +352,10 @@ tests:
         values: 0x19 stale _ 0x30
       - series: saferetry_contention_seconds_sum{app="shop", handler="add", collection="shop.stock", instance="a"}
         values: 900+6x19 stale _ 0+6x30
+      - series: saferetry_messages_total{kind="done", app="shop", topic="orders", instance="a"}
+        values: 100+6x19 stale _ 0+6x30
+      - series: saferetry_messages_total{kind="failed", app="shop", topic="orders", instance="a"}
+        values: 20x19 stale
     promql_expr_test: *nothing_fires
 
   - name: no alert fires for a rolling deploy
@@ -400,6 +408,12 @@ tests:
       - series: saferetry_problems{app="shop", kind="unknown_calls", instance="new"}
         values: _x20 0x30
       - series: saferetry_contention_seconds_sum{app="shop", handler="add", collection="shop.stock", instance="new"}
+        values: _x22 0+6x28
+      - series: saferetry_messages_total{kind="done", app="shop", topic="orders", instance="old"}
+        values: 100+6x17 stale 214 220 stale
+      - series: saferetry_messages_total{kind="failed", app="shop", topic="orders", instance="old"}
+        values: 20x17 stale 20 20 stale
+      - series: saferetry_messages_total{kind="done", app="shop", topic="orders", instance="new"}
         values: _x22 0+6x28
     promql_expr_test: *nothing_fires
 
@@ -510,10 +524,14 @@ tests:
         values: 2000x9 stale 2000x20
       - series: saferetry_contention_seconds_sum{app="shop", handler="add", collection="shop.stock", instance="a"}
         values: 0+120x9 stale 1320+120x20
+      - series: saferetry_messages_total{kind="done", app="shop", topic="orders", instance="a"}
+        values: 0+60x9 stale 660+60x20
+      - series: saferetry_messages_total{kind="failed", app="shop", topic="orders", instance="a"}
+        values: 0+60x9 stale 660+60x20
     promql_expr_test:
       - expr: count(count by (alertname) (ALERTS{alertstate="firing"}))
         eval_time: 30m
-        exp_samples: [{value: 14}]  # all but the two alerts on missing processes
+        exp_samples: [{value: 15}]  # all but the two alerts on missing processes
 
   - name: a restart does not resolve the alert for a lasting fault
     interval: 1m
@@ -528,3 +546,31 @@ tests:
       - expr: count(ALERTS{alertname="SaferetryPartitionPaused", alertstate="firing"})
         eval_time: 31m
         exp_samples: [{value: 1}]
+
+  - name: a fifth of a topic's messages fail, unlike a few of many or one on a quiet topic
+    interval: 1m
+    input_series:
+      - series: saferetry_messages_total{kind="done", app="shop", topic="orders", instance="a"}
+        values: 0+180x30
+      - series: saferetry_messages_total{kind="skipped", app="shop", topic="orders", instance="a"}
+        values: 0+60x30
+      - series: saferetry_messages_total{kind="failed", app="shop", topic="orders", instance="b"}
+        values: 0+60x30
+      - series: saferetry_messages_total{kind="done", app="shop", topic="clicks", instance="a"}
+        values: 0+6000x30
+      - series: saferetry_messages_total{kind="failed", app="shop", topic="clicks", instance="a"}
+        values: 0+60x30
+      - series: saferetry_messages_total{kind="failed", app="shop", topic="refunds", instance="a"}
+        values: 1x15 2x15
+    promql_expr_test:
+      - expr: count by (topic) (count_over_time(ALERTS{alertstate="firing"}[30m]))
+        eval_time: 30m
+        exp_samples: [{labels: '{topic="orders"}', value: 1}]
+    alert_rule_test:
+      - alertname: SaferetryManyMessagesFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, app: shop, topic: orders}
+            exp_annotations:
+              summary: shop fails 20% of the messages of orders
+              runbook: docs/runbook.md#saferetrymanymessagesfailing

@@ -24,6 +24,7 @@ _Labels = dict[str, str]
 
 _BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)  # seconds
 _EVENTS_HELP = "Retries and outcomes of operations and handlers"
+_MESSAGES_HELP = "Consumed messages that are done, were skipped as duplicates or have failed"
 _DURATION_HELP = "Time from a handler's call to its commit"
 _CONTENTION_HELP = "Time for which a call waited for documents that others write"
 
@@ -110,6 +111,9 @@ def to_prometheus(registry: CollectorRegistry | None = None) -> None:
     counter = Counter(
         "saferetry_events", _EVENTS_HELP, ("kind", "app", "handler", "error"), registry=registry
     )
+    messages = Counter(
+        "saferetry_messages", _MESSAGES_HELP, ("app", "topic", "kind"), registry=registry
+    )
     histogram = Histogram(
         "saferetry_record_seconds",
         _DURATION_HELP,
@@ -126,6 +130,7 @@ def to_prometheus(registry: CollectorRegistry | None = None) -> None:
     )
     _export(
         count=lambda labels: counter.labels(**labels).inc(),
+        count_messages=lambda labels, number: messages.labels(**labels).inc(number),
         observe=lambda labels, seconds: histogram.labels(**labels).observe(seconds),
         observe_wait=lambda labels, seconds: contention.labels(**labels).observe(seconds),
     )
@@ -155,6 +160,7 @@ def to_opentelemetry(meter: Meter | None = None) -> None:
             description=gauge.description,
         )
     counter = meter.create_counter("saferetry.events", description=_EVENTS_HELP)
+    messages = meter.create_counter("saferetry.messages", description=_MESSAGES_HELP)
     histogram = meter.create_histogram(
         "saferetry.record",
         unit="s",
@@ -169,6 +175,7 @@ def to_opentelemetry(meter: Meter | None = None) -> None:
     )
     _export(
         count=lambda labels: counter.add(1, labels),
+        count_messages=lambda labels, number: messages.add(number, labels),
         observe=lambda labels, seconds: histogram.record(seconds, labels),
         observe_wait=lambda labels, seconds: contention.record(seconds, labels),
     )
@@ -190,12 +197,16 @@ def trace_messages(tracer_provider: TracerProvider | None = None) -> None:
 
 def _export(
     count: Callable[[_Labels], None],
+    count_messages: Callable[[_Labels, int], None],
     observe: Callable[[_Labels, float], None],
     observe_wait: Callable[[_Labels, float], None],
 ) -> None:
     def on_event(event: events.Event) -> None:
         labels = {"app": event.app or "", "handler": event.handler or ""}
         count({**labels, "kind": event.kind, "error": event.error or ""})
+        if event.messages:
+            of_topic = {"app": labels["app"], "topic": event.topic or "", "kind": event.kind}
+            count_messages(of_topic, event.messages)
         if event.kind == "done":
             observe(labels, event.seconds)
         elif event.kind == "contended":

@@ -37,7 +37,7 @@ def samples(monkeypatch):
     registry = CollectorRegistry()
     metrics.to_prometheus(registry)
     for kind in get_args(events.Kind):
-        events.emit(kind, app="shop", handler="add", seconds=1.0)
+        events.emit(kind, app="shop", handler="add", seconds=1.0, topic="orders", messages=1)
     partition = PartitionStatus(
         topic="orders",
         partition=0,
