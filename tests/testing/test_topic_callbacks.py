@@ -12,12 +12,17 @@ from tests.support.service import async_only, sync_only, whole_batches
 
 __all__ = ["whole_batches"]
 
-MODES = {
+UNKEYED = {
     "single": {},
     "shared": {"max_batch_size": 10},
     "buffered": {"max_batch_size": 10, "buffer_writes": True},
     "list": {"batch": True},
 }
+KEYED = {
+    f"keyed {name}": {**options, "key": lambda message: message.value().decode(), "same": ()}
+    for name, options in UNKEYED.items()
+}
+MODES = UNKEYED | KEYED
 
 pytestmark = pytest.mark.usefixtures("whole_batches")
 each_mode = pytest.mark.parametrize("mode", MODES)
@@ -129,14 +134,42 @@ async def test_a_message_that_touches_no_data_runs_its_callback(shop, mode):
     counted = []
 
     async def ignore(delivery):
-        best_effort_on_commit(counted.extend, delivery if mode == "list" else [delivery])
+        best_effort_on_commit(counted.extend, delivery if "list" in mode else [delivery])
 
     shop.app.topic("usage", **MODES[mode])(shop.api.function(ignore))
     await feed_async(shop.app, "usage", b"a", b"b")
     assert [message.value() for message in counted] == [b"a", b"b"]
 
 
-@each_mode
+@pytest.mark.parametrize("mode", KEYED)
+async def test_a_producers_duplicate_runs_no_callback(shop, mode):
+    counted = []
+
+    async def work(value):
+        best_effort_on_commit(counted.append, value)
+
+    subscribe(shop, mode, work)
+    await feed_async(shop.app, "usage", b"a", b"a", b"b")
+    await feed_async(shop.app, "usage", make_message(b"b", partition=1), b"c")
+    assert counted == [b"a", b"b", b"c"]
+
+
+@pytest.mark.parametrize("mode", ["shared", "keyed shared"])
+async def test_a_message_that_is_undone_alone_drops_only_its_own(shop, mode):
+    runs, counted = [], []
+
+    async def work(value):
+        runs.append(value)
+        best_effort_on_commit(counted.append, (value, runs.count(value)))
+        if runs == [b"a", b"b", b"shy"]:  # it succeeds by itself
+            raise LookupError
+
+    subscribe(shop, mode, work, dead_letters="usage.dead")
+    await feed_async(shop.app, "usage", b"a", b"b", b"shy", b"c")
+    assert counted == [(b"a", 1), (b"b", 1), (b"shy", 2), (b"c", 1)]
+
+
+@pytest.mark.parametrize("mode", UNKEYED)
 async def test_a_direct_call_runs_no_callback_for_a_redelivery(shop, mode):
     counted = []
 
