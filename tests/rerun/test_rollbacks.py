@@ -150,3 +150,16 @@ async def test_a_topics_handler_is_not_told_to_raise_after_the_call(shop, found,
     advice = " ".join(summary(found()).split())
     assert "raise after the call" in advice
     assert "dead letter" not in advice
+
+
+async def test_a_batch_handler_is_not_told_to_return_from_its_loop(shop, found):
+    @shop.app.topic("payments", batch=True, dead_letters="payments.dead")
+    @shop.api.function
+    async def on_payments(messages):
+        for message in messages:
+            await done(shop.db.payments.insert_one({"order": message.value()}))
+            if message.value() == b"declined":
+                raise LookupError  # a `return` here would lose the next payment
+
+    assert len(await feed_async(shop.app, "payments", b"declined", b"paid")) == 1
+    assert "in a loop over a batch, use `continue`" in " ".join(summary(found()).split())
