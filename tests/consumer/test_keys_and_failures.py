@@ -1,8 +1,10 @@
 """A key is used only together with its message's writes, whatever fails or races beside it."""
 
 import asyncio
+import logging
 import random
 import threading
+from contextvars import Context
 
 import pytest
 
@@ -11,9 +13,9 @@ from saferetry.errors import KeyReusedError
 from tests.consumer.keyed import Ledger, each_mode, payment
 from tests.support import PATIENCE
 from tests.support.driving import done
-from tests.support.service import whole_batches
+from tests.support.service import replay_disabled, whole_batches
 
-__all__ = ["whole_batches"]
+__all__ = ["replay_disabled", "whole_batches"]
 
 pytestmark = pytest.mark.usefixtures("whole_batches")
 
@@ -117,8 +119,8 @@ async def test_lost_reply_beside_a_failing_message(ledger, service, command, nee
     assert ledger.rows == ledger.keys == ["a", "b", "x"]
 
 
-def let_rival_overtake(ledger, *messages, before=None):
-    """Let another partition process messages between the first lookup and the first write."""
+def let_rival_overtake(ledger, *messages, before=None, hook="before_write"):
+    """Let another partition process messages after the lookup, beside the first write."""
     service = ledger.service
     loop = asyncio.get_running_loop()
     has_begun = threading.Event()
@@ -126,22 +128,53 @@ def let_rival_overtake(ledger, *messages, before=None):
     async def overtake(element):
         if not has_begun.is_set():
             has_begun.set()
-            rival = asyncio.run_coroutine_threadsafe(ledger.feed(*messages), loop)
+            # In a copy of the handler's context, the rival would join its transaction.
+            rival = Context().run(asyncio.run_coroutine_threadsafe, ledger.feed(*messages), loop)
             is_async = service.api.is_async
             await done(asyncio.wrap_future(rival) if is_async else rival.result(PATIENCE))
         if before is not None:
             await before(element)
 
-    ledger.before_write = overtake
+    setattr(ledger, hook, overtake)
 
 
 @each_mode
-async def test_duplicate_that_another_worker_applies_meanwhile_is_rolled_back(ledger):
+@pytest.mark.parametrize(
+    ("hook", "can_replay"), [("before_write", True), ("after_write", True), ("after_write", False)]
+)
+async def test_duplicate_that_another_worker_applies_meanwhile_is_rolled_back(
+    ledger, request, hook, can_replay
+):
+    if not can_replay:
+        request.getfixturevalue("replay_disabled")
     ledger.define()
     await ledger.feed(payment("warm-up"))
-    let_rival_overtake(ledger, payment("a", partition=1), payment("c", partition=1))
+    let_rival_overtake(ledger, payment("a", partition=1), payment("c", partition=1), hook=hook)
     assert await ledger.feed(payment("a"), payment("b"), payment("c")) == []
     assert ledger.rows == ledger.keys == ["a", "b", "c", "warm-up"]
+
+
+@pytest.mark.parametrize("mode", ["list"])
+async def test_lost_race_costs_one_rerun_and_logs_no_key(ledger, service, caplog, monkeypatch):
+    monkeypatch.setenv("SAFERETRY_ERROR_DETAILS", "true")
+    caplog.set_level(logging.DEBUG, "saferetry")
+    ids = [f"{number}@example.com" for number in range(10)]
+    ledger.define()
+    await ledger.feed(payment("warm-up"))
+    service.log.clear()
+    let_rival_overtake(ledger, *(payment(each, partition=1) for each in ids[1:]))
+    await ledger.feed(*map(payment, ids))
+    assert ledger.rows == [*ids, "warm-up"]
+    inserts = [each for each in service.log.commands("insert") if each["insert"] != "c"]
+    assert [len(each["documents"]) for each in inserts] == [9, 10, 1]
+    concerns = [
+        each["readConcern"]["level"]
+        for each in service.log.commands("find")
+        if each["find"] == "saferetry_records"
+    ]
+    assert concerns == ["majority", "majority", "linearizable", "majority"]
+    assert "again" in caplog.text
+    assert "example.com" not in caplog.text
 
 
 @each_mode

@@ -5,7 +5,8 @@ Each line with an ignore must be an error: both checkers report an ignore that i
 
 # pyright: reportUnnecessaryTypeIgnoreComment=error
 
-from collections.abc import Coroutine
+import math
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, assert_type
@@ -14,7 +15,7 @@ from pymongo.errors import DuplicateKeyError
 from pymongo.operations import UpdateOne
 
 import saferetry as pymongo
-from saferetry import App, Settings, best_effort_on_commit
+from saferetry import App, Message, Settings, best_effort_on_commit, header
 from saferetry.errors import ParkCall, PostponeCall
 from saferetry.testing import deliver_twice, make_message
 
@@ -52,6 +53,24 @@ def on_order(order: Order) -> None: ...
 
 @app.topic("baskets", batch=True)
 async def on_orders(orders: list[Order]) -> None: ...
+
+
+@app.topic("paid", key=("order.shop", "order.id"), same=("order.cents",), keep_days=math.inf)
+def on_paid(order: Order) -> int:
+    return order.cents
+
+
+@app.topic("sent", batch=True, key=header("saferetry-id"), same=(), name="orders", keep_days=3)
+async def on_sent(orders: list[Order | None]) -> None: ...
+
+
+@app.topic("lost", key=lambda message: message.key(), same=lambda message: message.value())
+def on_lost(message: Message[Order]) -> None: ...
+
+
+@app.once(key="month", same=("order.cents",), keep_days=math.inf)
+def invoice(month: str, order: Order) -> int:
+    return order.cents
 
 
 @app.after_commit
@@ -127,6 +146,17 @@ async def once_keeps_parameters_and_result_without_parentheses() -> None:
     assert_type(credit(make_message("500")), int)
     assert_type(await credit_async(make_message("500")), int)
     credit()  # type: ignore[call-arg]
+
+
+def options_of_keys_are_checked_and_keep_the_handlers_type() -> None:
+    assert_type(on_paid(Order(20)), int)
+    assert_type(invoice("2027-01", Order(20)), int)
+    assert_type(header("id"), Callable[[Any], object])
+    header(b"id")  # type: ignore[arg-type]
+    app.topic("paid", key="order.id", same="order.cents")  # type: ignore[arg-type]
+    app.topic("paid", key=["order.id"], same=())  # type: ignore[arg-type]
+    app.topic("paid", key="order.id", same=(), keep_days="3")  # type: ignore[arg-type]
+    app.once(key="month", keep_days="3")  # type: ignore[call-overload]
 
 
 async def deliver_twice_keeps_parameters_and_result() -> None:

@@ -355,6 +355,23 @@ async def test_a_bad_message_lists_no_write_of_its_neighbours(shop, found):
     assert_only_reruns(found(), 3)
 
 
+@pytest.mark.parametrize("options", [{"max_batch_size": 10}, {"buffer_writes": True}], ids=str)
+async def test_a_rerun_does_not_take_its_own_keys_for_duplicates(shop, found, kinds, options):
+    calls = []
+
+    @shop.app.topic("orders", key="item", same=(), dead_letters="dead", **options)
+    @shop.api.function
+    async def on_order(item: str):
+        calls.append(item)
+        await done(shop.db.orders.insert_one({"count": int(item)}))
+
+    assert len(await feed_async(shop.app, "orders", "1", "1", "many", "2", "1")) == 1
+    assert await done(shop.db.orders.count_documents({})) == 2
+    assert calls.count("2") == 2
+    assert kinds.count("skipped") == 2
+    assert_only_reruns(found(), 2)
+
+
 async def test_a_dead_letter_hides_no_error(shop, found):
     unused = {b"a", b"b"}
 
