@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from decimal import Decimal
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 import bson
@@ -35,6 +35,14 @@ VERBATIM_CODEC: CodecOptions[dict[str, Any]] = CodecOptions(
 UNENCODABLE = (BSONError, OverflowError, ValueError, RecursionError)
 
 _CACHED_CODEC = "_saferetry_codec"
+_BYTES_AROUND_VALUE = len(bson.encode({"value": None}))
+
+
+class StoredForm(NamedTuple):
+    """A value in BSON's types, and how many more bytes it takes in a document than None does."""
+
+    value: Any
+    size: int
 
 
 def codec_of(client: AnyClient) -> CodecOptions[Any]:
@@ -67,13 +75,15 @@ def round_trip(value: object, client: AnyClient) -> Any:
     return bson.decode(encoded, codec_options=codec)["value"]
 
 
-def stored_form(value: object, client: AnyClient) -> Any:
+def stored_form(value: object, client: AnyClient) -> StoredForm:
     """Return `round_trip` without the client's type decoders, which apply when it is read."""
+    if is_write_result(value):
+        return StoredForm(None, 0)
     codec = codec_of(client)
-    if not codec.type_registry.codecs or is_write_result(value):
-        return round_trip(value, client)
     encoded = bson.encode({"value": value}, codec_options=codec)
-    return bson.decode(encoded, codec.with_options(type_registry=TypeRegistry()))["value"]
+    if codec.type_registry.codecs:
+        codec = codec.with_options(type_registry=TypeRegistry())
+    return StoredForm(bson.decode(encoded, codec)["value"], len(encoded) - _BYTES_AROUND_VALUE)
 
 
 def is_write_result(value: object) -> bool:
