@@ -1,0 +1,50 @@
+"""A model's class is examined once, and again when Pydantic has rebuilt it."""
+
+from decimal import Decimal
+from unittest import mock
+
+import pydantic
+import pytest
+from pydantic.fields import FieldInfo
+
+from saferetry._identity.canonical import encode
+from saferetry._values import models
+from saferetry.errors import ConfigurationError
+
+
+@pytest.fixture
+def line_class():
+    return pydantic.create_model("Line", price=(Decimal, ...), currency=(str, "USD"))
+
+
+def normal_form(value):
+    return encode("line", value, normal=True)
+
+
+def test_a_class_is_examined_once_for_a_whole_poll(line_class):
+    lines = [line_class(price=cents) for cents in range(500)]
+    with mock.patch.object(models, "pydantic_fields", wraps=models.pydantic_fields) as examine:
+        normal_form(lines)
+    assert examine.call_count == 1
+
+
+def test_a_rebuild_with_another_default_is_noticed(line_class):
+    assert normal_form(line_class(price=5)) == normal_form({"price": 5})
+    line_class.model_fields["currency"].default = "EUR"
+    line_class.model_rebuild(force=True)
+    assert normal_form(line_class(price=5, currency="EUR")) == normal_form({"price": 5})
+    in_dollars = {"price": 5, "currency": "USD"}
+    assert normal_form(line_class(**in_dollars)) == normal_form(in_dollars)
+
+
+def test_a_rebuild_with_a_further_field_is_noticed(line_class):
+    normal_form(line_class(price=5))
+    line_class.model_fields["quantity"] = FieldInfo(annotation=int, default=1)
+    line_class.model_rebuild(force=True)
+    assert normal_form(line_class(price=5)) == normal_form({"price": 5})
+    assert normal_form(line_class(price=5, quantity=2)) == normal_form({"price": 5, "quantity": 2})
+
+
+def test_an_unusable_part_beside_a_price_is_named():
+    with pytest.raises(ConfigurationError, match="dict with a object in it"):
+        normal_form({"price": Decimal("19.99"), "service": object()})
