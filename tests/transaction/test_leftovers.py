@@ -99,7 +99,8 @@ async def test_only_cursors_of_earlier_replays_are_closed_while_the_handler_runs
 
 @pytest.mark.usefixtures("without_cycle_collector")
 @pytest.mark.parametrize("event", ["commit", "replay", "bulk replay", "rerun", "error"])
-async def test_statements_are_freed_when_the_call_returns(service, event):
+async def test_statements_are_freed_when_the_call_returns(service, event, monkeypatch):
+    monkeypatch.setattr("saferetry._transaction.sender.WATCH_AFTER", 0)  # as in a slow attempt
     service.plain_db.c.insert_one({"_id": "taken"})
     service.connect(uuidRepresentation="standard")
     references: list[weakref.ref[UUID]] = []
