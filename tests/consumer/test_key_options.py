@@ -1,9 +1,10 @@
 """A wrong use of a topic's `key=` is refused when the handler is defined."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from uuid import UUID, uuid4
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 
 from saferetry import App, Message, header
 from saferetry._registry import registry_of
@@ -86,6 +87,14 @@ class Parcel:
 
 
 @dataclass
+class Defaulted:
+    code: str = Field(min_length=1)
+    id: UUID = field(default_factory=uuid4)
+    number: int = 0
+    reference: str | None = None
+
+
+@dataclass
 class Computed:
     def __post_init__(self):
         self.id = "a"
@@ -108,9 +117,11 @@ def taking(annotation):
         (Order | Refund, {"key": "event.idd"}, r"Order \| Refund has no 'idd'"),
         (Refund, {"key": "event.order"}, 'a whole model: name its ID, as in "event.order.id"'),
         (Order, {"key": "event"}, "a whole model"),
+        (Defaulted, {}, "Defaulted has a default for it.* remove the default"),
+        (Defaulted, {"key": "event.number"}, "Defaulted has a default for it"),
     ],
 )
-def test_path_that_no_payload_can_have_is_refused(app, annotation, options, problem):
+def test_path_that_does_not_fit_the_payloads_type_is_refused(app, annotation, options, problem):
     with pytest.raises(ConfigurationError, match=problem):
         app.topic("orders", **{"key": "event.id", "same": (), **options})(taking(annotation))
 
@@ -121,6 +132,8 @@ def test_path_that_no_payload_can_have_is_refused(app, annotation, options, prob
         (Refund, "event.reference"),
         (Refund, "event.details.anything"),
         (Order | Refund, "event.order.id"),
+        (Defaulted, "event.code"),
+        (Defaulted, "event.reference"),
         (Open, "event.id"),
         (Computed, "event.id"),
         (dict, "event.id"),

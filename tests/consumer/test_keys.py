@@ -417,6 +417,16 @@ async def test_batch_costs_two_more_commands_whatever_its_size(ledger, service, 
     assert await commands_for("payments") == await commands_for("plain") + 2 * batches
 
 
+@pytest.mark.slow  # looks up 17 MB of keys
+@pytest.mark.parametrize("mode", ["list"])
+async def test_more_long_keys_than_fit_into_a_query(ledger):
+    ledger.define(max_batch_size=5000, writes=lambda _: False)
+    used, new, last = (letter + "\N{BANKNOTE WITH EURO SIGN}" * 999 for letter in "abc")
+    await ledger.feed(payment(used), payment(last))
+    assert await ledger.feed(*[payment(used)] * 4400, payment(new), payment(last)) == []
+    assert [[each.id for each in call] for call in ledger.calls] == [[used, last], [new]]
+
+
 async def test_duplicates_do_not_interrupt_a_streak_of_failures(ledger):
     ledger.define(max_consecutive_failures=3)
     await ledger.feed(payment("a"))

@@ -7,9 +7,11 @@ proof: a path passes if the type is anything but a model whose attributes are al
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import MISSING
 from types import NoneType
 from typing import Annotated, Any, get_args, get_origin
 
+from saferetry._base.objects import is_instance
 from saferetry._base.validation import require
 from saferetry._error_details import free_of_data
 from saferetry._identity.argument_paths import ArgumentPath
@@ -57,19 +59,28 @@ class DefaultedKeys:
         paths: Those of `key=`. One of several may have a constant, such as a default tenant.
         annotation: The type of the payload.
         origin: The handler's name for error messages.
+
+    Raises:
+        ConfigurationError: The default is that of a dataclass, which cannot tell if it was used.
     """
 
     def __init__(self, paths: Sequence[ArgumentPath], annotation: Any, origin: str) -> None:
         self._origin = origin
-        self._paths = [
-            path
-            for path in paths
-            if path.steps
-            and any(
-                _has_default(owner, path.steps[-1], or_constant=len(paths) == 1)
+        self._paths = []
+        for path in paths:
+            owners = [
+                owner
                 for owner in _types_at(annotation, path.steps[:-1])
-            )
-        ]
+                if path.steps and _has_default(owner, path.steps[-1], or_constant=len(paths) == 1)
+            ]
+            for owner in owners:
+                require(
+                    is_pydantic_class(owner),
+                    f"{origin}: key names {path.text!r}, but {owner.__name__} has a default for "
+                    "it, which would become the key of a message that has none: remove the default",
+                )
+            if owners:
+                self._paths.append(path)
 
     def check(self, argument: object) -> None:
         """Raise `TypeError` if the key of a decoded value did not come from its payload."""
@@ -128,10 +139,14 @@ def _lacks(kind: Any, name: str) -> bool:
 
 
 def _has_default(kind: Any, name: str, *, or_constant: bool) -> bool:
-    field = pydantic_fields(kind).get(name) if _is_model(kind) and is_pydantic_class(kind) else None
-    if field is None or field.is_required():
+    """Return whether a field has a default that would pass for a key."""
+    field = _fields_of(kind).get(name) if _is_model(kind) else None
+    if field is None:
         return False
-    if field.default_factory is None:
-        return or_constant
-    # A factory that takes the other fields can derive one ID for all copies.
-    return not getattr(field, "default_factory_takes_validated_data", False)
+    if is_instance(field.default, "pydantic.fields", "FieldInfo"):  # in a dataclass
+        field = field.default
+    if field.default_factory not in (None, MISSING):
+        # A factory that takes the other fields can derive one ID for all copies.
+        return not getattr(field, "default_factory_takes_validated_data", False)
+    is_required = field.is_required() if hasattr(field, "is_required") else field.default is MISSING
+    return or_constant and not is_required and field.default not in (None, "")

@@ -1,5 +1,6 @@
 """saferetry's collections work when they are sharded with the commands in the documentation."""
 
+import asyncio
 import json
 import re
 from pathlib import Path
@@ -8,6 +9,7 @@ import pytest
 
 from saferetry._base.steps import run
 from saferetry._consumer.offsets.store import OffsetMovedError, OffsetStore, offsets_collection
+from tests.consumer.keyed import Ledger, each_mode, payment
 from tests.support.driving import done
 from tests.support.service import sync_only
 
@@ -43,6 +45,44 @@ async def test_concurrent_calls_take_effect_once_with_records_on_both_shards(ser
     assert sorted(service.stored("key")) == list(range(24))
     for shard in cluster.shard_admins.values():
         assert shard[service.db.name].saferetry_records.find_one()
+
+
+@each_mode
+async def test_topics_keys_take_effect_once_with_records_on_both_shards(service, cluster, mode):
+    shard_as_documented(cluster, service.plain_db)
+    service.plain_db.create_collection("c")
+    ledger = Ledger(service, mode)
+    ledger.define()
+    ledger.fail_at(lambda each: each.cents < 0)
+    ids = sorted(f"p{number}" for number in range(24))
+    [letter] = await ledger.feed(payment(ids[0]), payment(ids[1], -1), payment(ids[2]))
+    assert letter.message.offset() == 1
+
+    service.proxy.arm(command="commitTransaction", times=2)
+    feeds = [
+        ledger.feed(*(payment(each, partition=number) for each in log))
+        for number, log in enumerate([ids, ids[::-1]])
+    ]
+    assert await asyncio.gather(*feeds) == [[], []]
+    assert ledger.rows == ledger.keys == ids
+    for shard in cluster.shard_admins.values():
+        assert shard[service.db.name].saferetry_records.find_one()
+
+
+@sync_only
+async def test_each_shard_gets_a_batchs_records_in_one_command(service, cluster):
+    shard_as_documented(cluster, service.plain_db)
+    service.plain_db.create_collection("c")
+    ledger = Ledger(service, "list")
+    ledger.define(writes=lambda _: False)
+    await ledger.feed(*(payment(f"warm-up {number}") for number in range(50)))
+    shards = [each[service.db.name] for each in cluster.shard_admins.values()]
+    for shard in shards:
+        shard.command("profile", 2)
+    await ledger.feed(*(payment(f"p{number}") for number in range(200)))
+    for shard in shards:
+        shard.command("profile", 0)
+        assert shard.system.profile.count_documents({"command.insert": "saferetry_records"}) == 1
 
 
 @sync_only
