@@ -9,6 +9,7 @@ import pytest
 
 from saferetry import App, best_effort_on_commit
 from saferetry._rerun_plugin.rerunner import Rerunner
+from saferetry._retry.operation_budget import has_outer_retries
 from saferetry.testing import AsyncMockClient, MockClient, feed_async, lose_reply
 from tests.support import fail_command
 from tests.support.driving import done
@@ -130,6 +131,18 @@ async def test_a_callbacks_write_is_retried_as_outside_a_handler(service, driven
         await done(handle("order-7"))
     assert service.stored("n", "cache") == [1]
     assert "callback" not in caplog.text
+
+
+async def test_the_client_does_not_leave_a_callbacks_retries_to_the_handler(service):
+    seen = []
+
+    @service.once()
+    async def handle(key):
+        seen.append(has_outer_retries.get())
+        best_effort_on_commit(lambda: seen.append(has_outer_retries.get()))
+
+    await done(handle("order-7"))
+    assert seen == [True, False]
 
 
 async def test_a_callbacks_write_survives_the_rollback_of_a_caller_on_another_cluster(api):
