@@ -12,6 +12,7 @@ import pytest
 from bson import Decimal128, ObjectId
 from pydantic import AfterValidator, BaseModel, BeforeValidator, Field
 from pydantic_core import core_schema
+from typing_extensions import TypeAliasType
 
 from saferetry import App
 from saferetry.testing import AsyncMockClient, MockClient, feed
@@ -249,6 +250,31 @@ def test_an_error_about_the_digits_is_printed_as_the_model_says():
     text = str(consume(Private, '{"amount": 100.000000000000000001}'))
     assert text.startswith("1 validation error for Private\n")
     assert "input_value" not in text
+
+
+@pytest.mark.parametrize("pattern", ["", "^(?!XXX)"], ids=["plain", "Python's pattern"])
+def test_a_models_configuration_applies_to_its_type_aliases_beside_a_long_number(pattern):
+    code = TypeAliasType("code", Annotated[str, Field(pattern=pattern)])
+
+    class Exchange(Payment, str_to_upper=True, regex_engine="python-re"):
+        sold: code
+        bought: code
+
+        @pydantic.model_validator(mode="after")
+        def check(self):
+            assert self.sold != self.bought
+            return self
+
+    exchange = consume(Exchange, f'{{"amount": {LARGE}, "sold": "eur", "bought": "usd"}}')
+    assert dict(exchange) == {"amount": Decimal(LARGE), "sold": "EUR", "bought": "USD"}
+
+
+def test_a_dataclass_may_have_a_field_named_model_config():
+    @dataclass
+    class Training(PlainPayment):
+        model_config: dict | None = None
+
+    assert consume(Training, f'{{"amount": {LARGE}}}') == Training(Decimal(LARGE))
 
 
 def test_a_float_printed_with_17_digits_still_fits_a_type_that_rules_them_out():

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 Schema = Mapping[str, Any]
+
+WITH_FIELDS = frozenset({"model-fields", "typed-dict", "dataclass-args"})
 
 
 def schemas_in(schema: object, *kinds: str) -> Iterator[Schema]:
@@ -17,6 +19,12 @@ def schemas_in(schema: object, *kinds: str) -> Iterator[Schema]:
     if isinstance(schema, list | tuple):
         for part in schema:
             yield from schemas_in(part, *kinds)
+
+
+def fields_in(schema: Schema) -> Iterable[tuple[str, Schema]]:
+    """Return the names and fields of a schema whose kind is in `WITH_FIELDS`."""
+    fields = schema["fields"]
+    return fields.items() if isinstance(fields, dict) else [(x["name"], x) for x in fields]
 
 
 def alias_keys_of(field: Schema) -> set[str]:
@@ -31,8 +39,9 @@ def alias_keys_of(field: Schema) -> set[str]:
 
 
 def has_one_way_alias(schema: object) -> bool:
-    """Return whether a field is written under an alias from which it is not read."""
-    fields = schemas_in(schema, "model-field", "dataclass-field", "typed-dict-field")
+    """Return whether a field is written under another key than its name, but not read from it."""
     return any(
-        field.get("serialization_alias") not in {None, *alias_keys_of(field)} for field in fields
+        field.get("serialization_alias") not in {None, name, *alias_keys_of(field)}
+        for owner in schemas_in(schema, *WITH_FIELDS)
+        for name, field in fields_in(owner)
     )

@@ -8,21 +8,19 @@ Whatever is not known to be harmless counts as asking.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 
-from saferetry._values.core_schemas import Schema, alias_keys_of
+from saferetry._values.core_schemas import WITH_FIELDS, Schema, alias_keys_of, fields_in
 
 # The kinds of schema that never ask for digits themselves.
 _SCALARS = frozenset({
     "any", "none", "bool", "int", "float", "str", "bytes", "literal", "enum", "uuid", "url",
     "multi-host-url", "date", "time", "datetime", "timedelta", "is-instance",
 })  # fmt: skip
-_WITH_FIELDS = frozenset({"model-fields", "typed-dict", "dataclass-args"})
 _WITH_PARTS = frozenset({
     "model", "dataclass", "default", "nullable", "union", "tagged-union", "json-or-python",
     "lax-or-strict", "custom-error", "function-after", "list", "tuple", "set", "frozenset", "dict",
 })  # fmt: skip
-_HARMLESS = _SCALARS | _WITH_FIELDS | _WITH_PARTS
+_HARMLESS = _SCALARS | WITH_FIELDS | _WITH_PARTS
 
 # The entries of a schema that hold other schemas, and those for code that sees the input.
 _PARTS = (
@@ -90,8 +88,8 @@ class _KeySearch:
             return schema["schema_ref"] not in self._harmless_refs
         self._coerces_numbers |= bool(_setting_of(schema, "coerce_numbers_to_str"))
         self._has_later_code |= _runs_later_code(schema)
-        if kind in _WITH_FIELDS:
-            for name, field in _fields_of(schema):
+        if kind in WITH_FIELDS:
+            for name, field in fields_in(schema):
                 if self._asks(field["schema"]):
                     self._keys |= {name, *alias_keys_of(field)}
         asking_parts = [part for part in _parts_of(schema) if self._asks(part)]
@@ -119,11 +117,6 @@ def _keeps_input(schema: Schema) -> bool:
 
 def _setting_of(schema: Schema, name: str) -> object:
     return schema.get(name) or schema.get("config", {}).get(name)
-
-
-def _fields_of(schema: Schema) -> Iterable[tuple[str, Schema]]:
-    fields = schema["fields"]
-    return fields.items() if isinstance(fields, dict) else [(x["name"], x) for x in fields]
 
 
 def _parts_of(schema: Schema) -> list[Schema]:

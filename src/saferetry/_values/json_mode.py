@@ -9,8 +9,11 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
+from saferetry._values.core_schemas import schemas_in
+
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
+    from pydantic_core import CoreConfig
 
 # Pydantic's own context is not used for this, because the user's validators would see it.
 _data: ContextVar[object] = ContextVar("saferetry_parsed_json")
@@ -25,12 +28,8 @@ class JsonModeValidator:
         schema = core_schema.no_info_before_validator_function(
             lambda _: _data.get(), adapter.core_schema
         )
-        # Only the outermost configuration decides how an error is printed.
-        config = getattr(annotation, "model_config", getattr(annotation, "__pydantic_config__", {}))
-        hides_input = config.get("hide_input_in_errors", False)
-        self._validator = SchemaValidator(
-            schema, {"title": adapter.validator.title, "hide_input_in_errors": hides_input}
-        )
+        config = _config_of(annotation, adapter) | {"title": adapter.validator.title}
+        self._validator = SchemaValidator(schema, config)
 
     def validate(self, data: object) -> object:
         """Return the data's value, or raise a `ValidationError`."""
@@ -39,3 +38,13 @@ class JsonModeValidator:
             return self._validator.validate_json(b"null", strict=False)
         finally:
             _data.reset(token)
+
+
+def _config_of(annotation: Any, adapter: TypeAdapter[object]) -> CoreConfig:
+    """Return the outermost configuration, which applies to type aliases and to an error's text."""
+    if hasattr(annotation, "__pydantic_validator__"):
+        for schema in schemas_in(adapter.core_schema, "model", "dataclass"):
+            if schema.get("cls") is annotation:
+                config: CoreConfig = schema.get("config", {})
+                return config
+    return {}
