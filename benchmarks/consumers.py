@@ -5,17 +5,19 @@ Each of them works on a `Job` until it is told to stop.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from multiprocessing.synchronize import Event
 from typing import Any
 
 import pymongo
 from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
+from pymongo.database import Database
 
 import saferetry
-from benchmarks.workloads import PARTITIONS, Workload
+from benchmarks.workloads import PARTITIONS, Workload, upsert_decoded
 
 BULK_SIZE = 500  # the default of both `@app.topic` and Kafka Connect
 _POLL_TIMEOUT = 0.01  # seconds; the plain loop waits this long for its last, partial poll
@@ -60,14 +62,28 @@ def consume_with_pymongo(job: Job, stop: Event, *, batch: bool = False) -> None:
 def consume_with_app(job: Job, stop: Event, **options: Any) -> None:
     """Run an `App`, passing `options` to `@app.topic`."""
     store = job.workload.store_many if options.get("batch") else job.workload.store
-    with saferetry.MongoClient(job.uri) as client, ThreadPoolExecutor(1) as thread:
-        app = saferetry.App(job.name, client, database=job.name)
-        database = client[job.name]
+    with _running_app(job, stop) as (app, database):
 
         @app.topic(job.name, **options)
         def handle(received: Any) -> None:
             store(database, received)
 
+
+def consume_with_keys(job: Job, stop: Event) -> None:
+    """Run an `App` that upserts lists of orders, and records the ID of each to skip duplicates."""
+    with _running_app(job, stop) as (app, database):
+
+        @app.topic(job.name, batch=True, key="orders._id", same=("orders.item", "orders.text"))
+        def handle(orders: list[dict]) -> None:
+            upsert_decoded(database, orders)
+
+
+@contextmanager
+def _running_app(job: Job, stop: Event) -> Iterator[tuple[saferetry.App, Database]]:
+    """Let the block add a handler to an app, and then run that app until it is told to stop."""
+    with saferetry.MongoClient(job.uri) as client, ThreadPoolExecutor(1) as thread:
+        app = saferetry.App(job.name, client, database=job.name)
+        yield app, client[job.name]
         run = thread.submit(app.run, {"bootstrap.servers": job.broker}, workers=job.workers)
         while not stop.wait(1.0) and not run.done():
             pass

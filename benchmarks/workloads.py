@@ -79,7 +79,11 @@ def _upsert_order(database: Database, message: Message) -> None:
 
 
 def _upsert_orders(database: Database, messages: list[Message]) -> None:
-    orders = [json.loads(message.value()) for message in messages]
+    upsert_decoded(database, [json.loads(message.value()) for message in messages])
+
+
+def upsert_decoded(database: Database, orders: list[Document]) -> None:
+    """Make the bulk write of `UPSERT`, for orders that are already decoded."""
     database.orders.bulk_write(
         [ReplaceOne({"_id": order["_id"]}, order, upsert=True) for order in orders]
     )

@@ -29,6 +29,7 @@ from benchmarks.backlog import (
     plain_bulk_loop,
     plain_loop,
 )
+from benchmarks.consumers import consume_with_keys
 from benchmarks.kafka import BATCH_UPSERTS, BUFFERED_SALES, BUFFERED_UPSERTS, SINGLE_UPSERTS
 from benchmarks.peers.connect import connect_worker, consume_with_connect, sink_version
 from benchmarks.peers.fast_stream import consume_with_faststream
@@ -38,6 +39,11 @@ from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster
 
 JVM_WARM_UP = 80_000  # messages, so that the JVM has compiled the sink's code
+
+# The only variant that would also apply a producer's duplicates once.
+KEYED_UPSERTS = Variant(
+    "@app.topic, batch=True, key=", UPSERT, consume_with_keys, LARGE_BACKLOG, is_exactly_once=True
+)
 
 
 def variants_with(sink: Variant) -> list[Variant]:
@@ -49,6 +55,7 @@ def variants_with(sink: Variant) -> list[Variant]:
         Variant("FastStream", UPSERT, consume_with_faststream, SMALL_BACKLOG),
         SINGLE_UPSERTS,
         BUFFERED_UPSERTS,
+        KEYED_UPSERTS,
         sink,
         BATCH_UPSERTS,
         plain_bulk_loop(UPSERT),
@@ -104,6 +111,7 @@ def print_summary(comparison: Comparison, sink: Variant) -> None:
         ("buffered batches of 100, insert and $inc, over a plain loop", BUFFERED_SALES, None),
         ("buffered batches of 500, one upsert, over Kafka Connect", BUFFERED_UPSERTS, sink),
         ("batch=True, one upsert, over Kafka Connect", BATCH_UPSERTS, sink),
+        ("batch=True with a key, one upsert, over Kafka Connect", KEYED_UPSERTS, sink),
     )
     print()
     for label, variant, reference in rows:
