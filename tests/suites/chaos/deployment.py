@@ -14,9 +14,16 @@ Every message must take effect once and in order, no worker may exit, and no par
 still for 55 seconds. During the deployment, no message may even reach the handlers of two
 processes. A worker that exits is replaced so that the run can go on, but the run has failed.
 
-During MongoDB's faults, `callers` also makes plain calls and calls handlers, and none may raise. No
-error is excused. The manual's limits are avoided instead: there is no `update_many`, `delete_many`,
-cursor, command or transaction of the user's own, no resend is unsafe, and no server sheds load.
+With `--failures`, the handler raises for some messages after it has written, and `on_failure` must
+get exactly those that also fail by themselves. With `--resends`, the producer sends events again,
+to the same and to other partitions, and the topic's key must let each take effect once. With
+`--topology sharded`, the effects, the offsets and the idempotency records are sharded, and step 4
+kills each shard and a mongos. `--short` has one broker, and one fault of each other step.
+
+During a replica set's faults, `callers` also makes plain calls and calls handlers, and none may
+raise. No error is excused. The manual's limits are avoided instead: there is no `update_many`,
+`delete_many`, cursor, command or transaction of the user's own, no resend is unsafe, and no server
+sheds load.
 
 Under KIP-848, librdkafka drops an assignment that takes longer than the heartbeat interval, so this
 run needs an otherwise idle machine, and its slice uses the classic protocol. Plain consumers on
@@ -26,15 +33,16 @@ for its second.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from pymongo import MongoClient
-
 from tests.suites.chaos import faults
+from tests.suites.chaos.events import PLAIN, Stream
 from tests.suites.chaos.harness import Harness, Report
+from tests.suites.chaos.resending import Resending
 from tests.suites.chaos.rollout import (
     HANDLER_SECONDS,
     SHUTDOWN_TIMEOUT,
@@ -42,9 +50,9 @@ from tests.suites.chaos.rollout import (
     RolloutReport,
     Service,
 )
+from tests.suites.chaos.topologies import TOPOLOGIES
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster
-from tests.support.replica_set import ReplicaSet
 
 # The same timeouts as the brokers set under the consumer protocol.
 _CLASSIC_TIMEOUTS = {"session.timeout.ms": 6_000, "heartbeat.interval.ms": 500}
@@ -55,36 +63,34 @@ def run_consumers(
     protocol: str,
     messages: int,
     handler_seconds: float = HANDLER_SECONDS,
+    *,
     shutdown_timeout: float = SHUTDOWN_TIMEOUT,
+    stream: Stream = PLAIN,
+    topology: str = "replica-set",
+    is_short: bool = False,
 ) -> tuple[Report, RolloutReport]:
     """Start the servers, and pass at least `messages` messages through every fault."""
-    cluster = KraftCluster(3)
+    cluster = KraftCluster(1 if is_short else 3)
     settings: dict[str, Any] = {"bootstrap.servers": cluster.address, "group.protocol": protocol}
     if protocol == "classic":
         settings |= _CLASSIC_TIMEOUTS
     with (
         TemporaryDirectory(prefix="saferetry-chaos-") as folder,
         Broker(cluster) as kafka,
-        ReplicaSet(proxied=False, secured=True) as servers,
-        MongoClient[Any](servers.admin_uri, w="majority") as client,
+        TOPOLOGIES[topology]() as (uri, client, prepare),
     ):
-        workload = Service(mode, settings, servers.uri, client, Path(folder))
+        kind = Resending if stream.has_resends else Service
+        workload = kind(mode, settings, uri, client, Path(folder), stream=stream)
         workload.shutdown_timeout = shutdown_timeout
-        servers.allow(workload.name)
-        database = client[workload.name]
-        mongodb_faults = [
-            partial(faults.kill_primary, servers),
-            partial(faults.restart_all_members, servers, cleanly=False),
-            partial(faults.restart_all_members, servers, cleanly=True),
-        ]
-        rollout = Rollout(handler_seconds)
+        mongodb_faults = prepare(workload.name)
+        broker_faults = [*faults.rolling_restart(cluster), partial(faults.kill_broker, cluster)]
+        rollout = Rollout(handler_seconds, limit=1 if is_short else None)
         schedule = [
             rollout,  # first, so that no aftermath of another fault is blamed on it
             faults.kill_consumer,
-            *faults.rolling_restart(cluster),
-            partial(faults.kill_broker, cluster),
-            *(partial(faults.under_calls, each, servers.uri, database) for each in mongodb_faults),
+            *(mongodb_faults[:1] if is_short else [*broker_faults, *mongodb_faults]),
             faults.suspend_consumer,
         ]
-        report = Harness(kafka, workload, Path(folder)).run(messages, schedule)
-        return report, rollout.report(Path(folder))
+        report = Harness(kafka, workload, Path(folder), stream.value_at).run(messages, schedule)
+        errors = [*report.errors, *workload.wrong_blame()]
+        return replace(report, errors=errors), rollout.report(Path(folder))

@@ -15,11 +15,10 @@ from pathlib import Path
 from typing import Protocol
 
 from tests.suites.chaos.fleet import Fleet
-from tests.suites.chaos.traffic import Traffic
+from tests.suites.chaos.traffic import PARTITIONS, Traffic, ValueAt, offset_as_text
 from tests.support.broker import Broker
 
 CONSUMERS = 3
-_PARTITIONS = 6
 # All durations are in seconds.
 _STALL_TIMEOUT = 55.0  # below the minute after which MongoDB frees a dead consumer's locks itself
 _WAIT_TIMEOUT = 300.0
@@ -110,14 +109,18 @@ class StallError(Exception):
 class Harness:
     """One run of a workload. Faults act on its attributes, and the logs go to `folder`."""
 
-    def __init__(self, kafka: Broker, workload: Workload, folder: Path) -> None:
-        kafka.create_topic(workload.name, _PARTITIONS)
+    def __init__(
+        self, kafka: Broker, workload: Workload, folder: Path, value_at: ValueAt = offset_as_text
+    ) -> None:
+        kafka.create_topic(workload.name, PARTITIONS)
         self.kafka = kafka
         self.workload = workload
         self.folder = folder
         self.errors: list[str] = []  # what faults have found wrong
         self.fleet = Fleet(folder, workload.command)
-        self.traffic = Traffic(kafka.address, workload.name, _PARTITIONS, workload.progress)
+        self.traffic = Traffic(
+            kafka.address, workload.name, PARTITIONS, workload.progress, value_at
+        )
 
     def run(
         self, messages: int, faults: Sequence[Fault], is_idle: Callable[[], bool] = lambda: True
@@ -155,12 +158,12 @@ class Harness:
 
     def wait_until_flowing(self) -> None:
         """Wait until every partition has processed a message that is produced from now on."""
-        goal = self.traffic.sent() + Counter(range(_PARTITIONS))
+        goal = self.traffic.sent() + Counter(range(PARTITIONS))
         self.wait_until(lambda: self.traffic.processed >= goal, "every partition advanced")
 
     def wait_for_owners(self, without: str | None = None) -> None:
         """Wait until the fleet's members, except `without`, have equal shares of the partitions."""
-        self.wait_until(lambda: is_balanced(self.owners(without), _PARTITIONS), "the rebalance")
+        self.wait_until(lambda: is_balanced(self.owners(without), PARTITIONS), "the rebalance")
 
     def owners(self, without: str | None = None) -> list[list[int]]:
         """Return the partitions of each member, except `without`."""

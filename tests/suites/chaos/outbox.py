@@ -11,6 +11,9 @@ Three workers consume, write to MongoDB, publish each effect and compete to rela
 5. All brokers are killed.
 6. MongoDB's primary is killed. With `TOPOLOGY=sharded`, each shard and a mongos are.
 
+With `--chain`, a second app consumes the output with the key `saferetry-id`, and its documents are
+compared instead. The relay then also loses its receipt twice, and so repeats messages.
+
 A message may be repeated only while partitions are offline, and only with its ID and in order. The
 control calls `Producer.produce` in its handler, and must do damage. A worker that ignores SIGTERM
 fails the run, which prints its Python stacks, and its native ones if gdb or lldb is installed.
@@ -37,6 +40,7 @@ from typing import Any
 from pymongo import MongoClient
 
 from tests.suites.chaos import faults, outbox_faults
+from tests.suites.chaos.chain import Chain
 from tests.suites.chaos.forwarding import Forwarding
 from tests.suites.chaos.harness import CONSUMERS, Damage, Fault, Harness, Report
 from tests.suites.chaos.modes import MODES
@@ -47,6 +51,7 @@ from tests.suites.chaos.outbox_worker import (
     BEFORE_TRANSACTION,
     CONTROL,
 )
+from tests.suites.chaos.topologies import root_uri, shard_effects, sharded_faults
 from tests.support.broker import Broker
 from tests.support.kafka_distribution import HAS_CONSUMER_PROTOCOL
 from tests.support.kraft import KraftCluster
@@ -74,32 +79,29 @@ Run = Callable[[str, int, Sequence[Fault]], tuple[Report, Damage]]
 
 
 @contextmanager
-def _on_replica_set() -> _Deployment:
+def _on_replica_set(kind: type[Forwarding]) -> _Deployment:
     with (
         ReplicaSet(proxied=False) as servers,
         MongoClient[Any](servers.uri, w="majority") as client,
     ):
 
         def new_workload(mode: str, kafka: dict[str, Any], folder: Path) -> Forwarding:
-            return Forwarding(mode, kafka, servers.uri, client, folder)
+            return kind(mode, kafka, servers.uri, client, folder)
 
         yield new_workload, [partial(faults.kill_primary, servers)]
 
 
 @contextmanager
-def _on_sharded_cluster() -> _Deployment:
+def _on_sharded_cluster(kind: type[Forwarding]) -> _Deployment:
     with ShardedCluster() as cluster:
-        uri = cluster.uri().replace("//", "//{username}:{password}@".format(**cluster.root_login))
 
         def new_workload(mode: str, kafka: dict[str, Any], folder: Path) -> Forwarding:
-            workload = Forwarding(mode, kafka, uri, cluster.admin, folder)
+            workload = kind(mode, kafka, root_uri(cluster), cluster.admin, folder)
             # Half the partitions write to the shard without the outbox, and commit in two phases.
-            cluster.shard_collection(f"{workload.name}.counters", "_id", split_at=3)
-            cluster.shard_collection(f"{workload.name}.effects", "partition", split_at=3)
+            shard_effects(cluster, workload.name)
             return workload
 
-        crashes = [partial(outbox_faults.crash_shard, cluster, name) for name in cluster.shards]
-        yield new_workload, [*crashes, partial(outbox_faults.kill_router, cluster)]
+        yield new_workload, sharded_faults(cluster)
 
 
 _TOPOLOGIES = {"replica-set": _on_replica_set, "sharded": _on_sharded_cluster}
@@ -119,7 +121,9 @@ def _broker_faults(cluster: KraftCluster) -> list[Fault]:
 
 
 @contextmanager
-def outbox_servers(topology: str, brokers: int = 1, *, is_short: bool = False) -> Iterator[Run]:
+def outbox_servers(
+    topology: str, brokers: int = 1, *, is_short: bool = False, kind: type[Forwarding] = Forwarding
+) -> Iterator[Run]:
     """Start the servers for any number of runs. In a short one, only a broker is killed."""
     cluster = KraftCluster(brokers, _PATIENT_HEARTBEATS)
     # A coordinator's failover can outlast any heartbeat interval. The relay joins no group.
@@ -146,7 +150,7 @@ def outbox_servers(topology: str, brokers: int = 1, *, is_short: bool = False) -
                 print(webhooks, flush=True)
                 return report, workload.verify(harness.traffic.produced, "read_uncommitted")
 
-    with Broker(cluster) as kafka, _TOPOLOGIES[topology]() as (new_workload, mongodb_faults):
+    with Broker(cluster) as kafka, _TOPOLOGIES[topology](kind) as (new_workload, mongodb_faults):
         yield run
 
 
@@ -162,14 +166,21 @@ def main() -> int:
     parser.add_argument("--brokers", type=int, choices=(1, 3), default=1)
     parser.add_argument("--rounds", type=int, default=1, help="runs of each mode")
     parser.add_argument("--short", action="store_true", help="no fault but one broker's crash")
+    parser.add_argument("--chain", action="store_true", help="a second app consumes the output")
     args = parser.parse_args()
+    if args.chain and (args.short or CONTROL in args.modes):
+        parser.error("--chain needs all faults, and --modes without the control")
     if args.short and args.brokers == 1:
         parser.error("--short needs --brokers 3")
     passed = True
-    with outbox_servers(args.topology, args.brokers, is_short=args.short) as run:
+    kind = Chain if args.chain else Forwarding
+    with outbox_servers(args.topology, args.brokers, is_short=args.short, kind=kind) as run:
         for mode in list(args.modes) * args.rounds:
             is_control = mode == CONTROL
             process_faults = _CONSUMER_FAULTS if is_control else (*_CONSUMER_FAULTS, *_RELAY_FAULTS)
+            if args.chain:  # before and after the faults that replace the second app's workers
+                repeat = outbox_faults.lose_receipt
+                process_faults = (repeat, *process_faults, repeat)
             report, uncommitted = run(mode, args.messages, process_faults)
             print(f"{mode}, {args.topology}, {report}")
             print(f"  read_uncommitted: {uncommitted}", flush=True)

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from tests.suites.chaos.harness import Harness
+from tests.suites.chaos.outbox_worker import AFTER_COMMIT
 from tests.support import eventually
 from tests.support.kraft import KraftCluster
 from tests.support.sharded import ShardedCluster
@@ -27,6 +28,15 @@ def suspend_relay(moment: str, run: Harness) -> str:
         run.wait_for_owners(without=victim)
         run.wait_until_flowing()
     return f"relay suspended {moment} until it was replaced"
+
+
+def lose_receipt(run: Harness) -> str:
+    """Kill the relay after a commit and delete its lease, so that its successor sends copies."""
+    victim = _trap_relay(AFTER_COMMIT, run)
+    run.workload.delete_lease()
+    run.fleet.kill(victim)
+    run.fleet.start()
+    return f"relay killed {AFTER_COMMIT}, and its receipt lost"
 
 
 def crash_all_brokers(cluster: KraftCluster, run: Harness) -> str:

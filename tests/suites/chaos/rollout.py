@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import sys
 from collections import Counter, defaultdict
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
+from typing import Any
 
+from tests.suites.chaos.events import PLAIN, Stream
 from tests.suites.chaos.harness import Harness
 from tests.suites.chaos.numbering import Numbering
-from tests.suites.chaos.service import BODIES, DEPLOYING, STOPPED_IN_FLIGHT, TRAP, TRAPPED
+from tests.suites.chaos.service import (
+    BODIES,
+    DEPLOYING,
+    FAILED_BESIDE_OTHERS,
+    STOPPED_IN_FLIGHT,
+    TRAP,
+    TRAPPED,
+)
 
 # In seconds. A handler outlasts the session timeout, so a stopping consumer must stay a member.
 HANDLER_SECONDS = 7.0
@@ -22,11 +32,16 @@ class Service(Numbering):
 
     shutdown_timeout = SHUTDOWN_TIMEOUT
 
+    def __init__(self, *arguments: Any, stream: Stream = PLAIN) -> None:
+        super().__init__(*arguments)
+        self._stream = stream
+
     def command(self, member: str) -> list[str]:
         environment = {
             "MONGODB_URI": f"{self._uri}&appName={member}".replace("/?", f"/{self.name}?"),
             "CHAOS_NAME": self.name,
             "CHAOS_MODE": self._mode,
+            "CHAOS_STREAM": json.dumps(asdict(self._stream)),
             "CHAOS_MEMBER": self._folder / member,
         }
         for setting, value in self._kafka.items():
@@ -37,6 +52,21 @@ class Service(Numbering):
             *(sys.executable, "-m", "saferetry", "run", "tests.suites.chaos.service:create_app"),
             *("--workers", "2", "--shutdown-timeout", str(self.shutdown_timeout)),
         ]
+
+    def omissions(self) -> list[str]:
+        is_shared = self._mode != "alone"
+        has_failed = (self._folder / FAILED_BESIDE_OTHERS).exists()
+        if self._stream.has_failures and is_shared and not has_failed:
+            return [*super().omissions(), "no message has failed after another of its batch"]
+        return super().omissions()
+
+    def wrong_blame(self) -> list[str]:
+        """Describe each message that `on_failure` has wrongly got, or wrongly not got."""
+        failures = {(each["partition"], each["offset"]) for each in self._database.failures.find()}
+        applied = {(each["partition"], each["offset"]) for each in self._database.effects.find()}
+        at_fault = {each for each in applied if self._stream.event_at(*each).always_fails}
+        wrong = failures ^ at_fault if self._stream.has_failures else failures
+        return [f"the blame is wrong at partition and offset {each}" for each in sorted(wrong)]
 
 
 @dataclass(frozen=True)

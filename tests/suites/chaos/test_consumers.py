@@ -8,10 +8,12 @@ import pytest
 from pymongo import WriteConcern
 
 from tests.suites.chaos.deployment import run_consumers
+from tests.suites.chaos.events import Stream
 from tests.suites.chaos.fleet import Fleet
 from tests.suites.chaos.harness import Damage, Harness
 from tests.suites.chaos.modes import BUFFERED, write_unread
 from tests.suites.chaos.numbering import Numbering
+from tests.suites.chaos.resending import Resending
 from tests.suites.chaos.rollout import Repeats, Rollout, RolloutReport, Service, count_repeats
 from tests.suites.chaos.service import BODIES
 from tests.support import eventually
@@ -85,5 +87,43 @@ def test_misplaced_and_unbuffered_writes_of_the_buffered_mode_are_noticed(mongod
     for offset in [0, 1, 3, 2, 4]:
         write_unread(database, Mock(partition=lambda: 0, offset=lambda at=offset: at), tmp_path)
     assert workload.verify(Counter({0: 5})) == Damage(out_of_order=2)
+    assert workload.omissions()
+    admin.drop_database(database)
+
+
+@pytest.mark.parametrize(
+    ("offsets", "damage"),
+    [
+        ([0, 1, 3], Damage()),
+        ([0, 2, 3], Damage()),
+        ([0, 1, 2, 3], Damage(doubled=1)),
+        ([0, 3], Damage(missing=1)),
+        ([1, 0, 3], Damage(out_of_order=1)),
+    ],
+    ids=str,
+)
+def test_a_resent_event_must_take_effect_through_one_of_its_messages(
+    mongod, admin, tmp_path, offsets, damage
+):
+    workload = Resending("alone", {}, mongod.uri, admin, tmp_path, stream=Stream(has_resends=True))
+    database = admin.get_database(workload.name, write_concern=WriteConcern("majority"))
+    database.effects.insert_many(
+        {"partition": 0, "offset": offset, "number": number}
+        for number, offset in enumerate(offsets)
+    )
+    assert workload.verify(Counter({0: 4})) == damage
+    admin.drop_database(database)
+
+
+def test_wrong_blame_and_a_run_without_a_failure_in_a_batch_are_noticed(mongod, admin, tmp_path):
+    workload = Service(
+        "together", {}, mongod.uri, admin, tmp_path, stream=Stream(has_failures=True)
+    )
+    database = admin.get_database(workload.name, write_concern=WriteConcern("majority"))
+    database.effects.insert_many({"partition": 0, "offset": offset} for offset in range(30))
+    database.failures.insert_many({"partition": 0, "offset": offset} for offset in (6, 15))
+    assert workload.wrong_blame() == [
+        f"the blame is wrong at partition and offset (0, {offset})" for offset in (15, 29)
+    ]
     assert workload.omissions()
     admin.drop_database(database)

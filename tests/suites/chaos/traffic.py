@@ -13,24 +13,31 @@ from contextlib import contextmanager, suppress
 from confluent_kafka import KafkaError, Message, Producer
 from pymongo.errors import PyMongoError
 
+PARTITIONS = 6
 _LOW_BACKLOG = 3  # messages in a partition
 # All durations are in seconds.
 _TICK = 0.1
 _SPREAD = 5.0  # about two thirds of a quota are produced within this time
 _FLUSH_TIMEOUT = 60.0
 
+ValueAt = Callable[[int, int], str]
+
+
+def offset_as_text(_partition: int, offset: int) -> str:
+    return str(offset)
+
 
 class Traffic:
     """Produces to all partitions in turn, quickly up to `quota` and slowly beyond it.
 
-    The flow never dries up, however long a fault lasts. A message's key is its partition, and its
-    value is its offset.
+    The flow never dries up, however long a fault lasts. A message's key is its partition.
 
     Args:
         address: The bootstrap servers.
         topic: An empty topic.
         partitions: The topic's number of partitions.
         progress: Returns the number of processed messages of each partition.
+        value_at: Returns the value of the message at a partition and offset.
 
     Attributes:
         quota: The total number of messages to aim for.
@@ -41,7 +48,12 @@ class Traffic:
     """
 
     def __init__(
-        self, address: str, topic: str, partitions: int, progress: Callable[[], Counter[int]]
+        self,
+        address: str,
+        topic: str,
+        partitions: int,
+        progress: Callable[[], Counter[int]],
+        value_at: ValueAt,
     ) -> None:
         self.quota = 0
         self.produced = Counter(dict.fromkeys(range(partitions), 0))
@@ -50,6 +62,7 @@ class Traffic:
         self._topic = topic
         self._partitions = partitions
         self._progress = progress
+        self._value_at = value_at
         self._sent = 0
         self._is_held = False
         self._outage_end = -math.inf
@@ -104,9 +117,8 @@ class Traffic:
     def _produce(self, count: int) -> None:
         for _ in range(count):
             offset, partition = divmod(self._sent, self._partitions)
-            self._producer.produce(
-                self._topic, str(offset), str(partition), partition, self._on_delivery
-            )
+            value = self._value_at(partition, offset)
+            self._producer.produce(self._topic, value, str(partition), partition, self._on_delivery)
             self._sent += 1
 
     def _on_delivery(self, error: KafkaError | None, message: Message) -> None:

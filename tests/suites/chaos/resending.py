@@ -1,0 +1,40 @@
+"""The workload of the consumer's chaos run if its producer resends, and its topic has a key."""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import pairwise
+
+from tests.suites.chaos.harness import Damage
+from tests.suites.chaos.rollout import Service
+
+
+class Resending(Service):
+    """A `Workload` in which each event must take effect once, through any one of its messages."""
+
+    def progress(self) -> Counter[int]:
+        # A duplicate has no effect that could be counted.
+        offsets = self._database.saferetry_progress.find({"next": {"$gt": 0}})
+        return Counter({each["_id"]["partition"]: each["next"] for each in offsets})
+
+    def verify(self, produced: Counter[int]) -> Damage:
+        effects = self._database.effects.find().sort(["partition", "number"]).to_list()
+        event_at = self._stream.event_at
+        found = Counter(event_at(each["partition"], each["offset"]) for each in effects)
+        expected = {
+            event_at(partition, offset)
+            for partition, count in produced.items()
+            for offset in range(count)
+        }
+        numbered = [(each["partition"], each["offset"]) for each in effects if "number" in each]
+        return Damage(
+            missing=len(expected - found.keys()),
+            doubled=found.total() - len(found),
+            out_of_order=sum(earlier > later for earlier, later in pairwise(numbered)),
+        )
+
+    def omissions(self) -> list[str]:
+        positions = [(each["partition"], each["offset"]) for each in self._database.effects.find()]
+        if all(self._stream.event_at(*each) == each for each in positions):
+            return [*super().omissions(), "no copy has overtaken its original"]
+        return super().omissions()
