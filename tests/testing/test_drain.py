@@ -90,7 +90,7 @@ async def test_bad_arguments_are_refused_at_the_call(in_memory):
         (TypeError, {}),
         (TypeError, {"order": 1, "idempotency_key": "mine"}),
         (ConfigurationError, {"order": object()}),
-        (ConfigurationError, {"order": InsertOneResult(1, acknowledged=True)}),
+        (ConfigurationError, {"order": InsertOneResult(object(), acknowledged=True)}),
         (ValueError, {"order": bytes(2**24)}),
         (ValueError, {"order": json.loads("[" * 178 + "]" * 178)}),
     ]:
