@@ -1,6 +1,7 @@
 """A redriven message that fails again is waiting, unless its redrive has followed the seek."""
 
 import json
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from confluent_kafka import Message
@@ -8,7 +9,6 @@ from confluent_kafka import Message
 from saferetry._base.steps import run
 from saferetry._consumer.admin.redrive import LetterFilter
 from saferetry._consumer.admin.seek import positions, set_offsets
-from saferetry._consumer.offsets.store import OffsetStore
 from saferetry._consumer.processing.dead_letters import DeadLetterProducer
 from saferetry._consumer.processing.redrive_record import RedriveRecords
 from saferetry._kafka.config import KafkaConfig
@@ -144,17 +144,24 @@ def test_a_seek_that_is_taken_back_undoes_no_redrive(incident):
     assert incident.state == "redriven"
 
 
-def test_a_seek_that_dies_before_it_moves_the_offset_undoes_no_redrive(incident, monkeypatch):
-    def die(*_arguments):
-        raise SystemExit
+def test_a_clock_that_is_ahead_at_the_seek_undoes_no_later_redrive(shop, incident):
+    incident.redrive()
+    incident.seek(0)
+    tomorrow = datetime.now(UTC) + timedelta(days=1)
+    shop.db.saferetry_progress.update_one({"next": 0}, {"$set": {"rewound_at": tomorrow}})
+    incident.fail()
+    assert incident.state == "waiting"
+    incident.redrive()
+    incident.note_failure()
+    assert incident.state == "redriven"
 
+
+def test_a_seek_that_rewinds_nothing_undoes_no_redrive(shop, incident):
+    incident.redrive()
+    # As on another cluster, where the same message has the same offset.
+    shop.db.saferetry_progress.delete_many({})
     incident.seek(0)
     incident.fail()
-    incident.redrive()
-    monkeypatch.setattr(OffsetStore, "overwrite", die)
-    with pytest.raises(SystemExit):
-        incident.seek(0)
-    incident.note_failure()
     assert incident.state == "redriven"
 
 

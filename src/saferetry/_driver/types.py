@@ -7,16 +7,13 @@ from typing import Any, TypeAlias
 
 from pymongo.asynchronous.client_session import AsyncClientSession
 from pymongo.asynchronous.collection import AsyncCollection
-from pymongo.asynchronous.database import AsyncDatabase
 from pymongo.asynchronous.mongo_client import AsyncMongoClient
 from pymongo.client_session import ClientSession
 from pymongo.collection import Collection
-from pymongo.database import Database
 from pymongo.synchronous.mongo_client import MongoClient
 
 AnyClient: TypeAlias = MongoClient[Any] | AsyncMongoClient[Any]
 AnyCollection: TypeAlias = Collection[Any] | AsyncCollection[Any]
-AnyDatabase: TypeAlias = Database[Any] | AsyncDatabase[Any]
 AnySession: TypeAlias = ClientSession | AsyncClientSession
 
 Address: TypeAlias = tuple[str, int | None]

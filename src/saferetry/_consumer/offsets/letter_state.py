@@ -74,10 +74,10 @@ def count_seeks(offset: int, offsets: Sequence[Document]) -> int:
     return sum(start <= offset for each in offsets for start in each.get("replays", ()))
 
 
-def records_of(app: str, source: str) -> Document:
-    """Return the filter for the records of the failed messages of "topic" or "topic/partition"."""
+def records_of(app: str, topic: str) -> Document:
+    """Return the filter for the records of one topic's failed messages."""
     # A range of whole IDs uses the index. In it, "0" is the character after "/".
-    first, last = ({"app": app, "origin": f"{source}{end}"} for end in "/0")
+    first, last = ({"app": app, "origin": f"{topic}{end}"} for end in "/0")
     return {"_id": {"$gte": first, "$lt": last}}
 
 
