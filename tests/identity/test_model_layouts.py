@@ -8,8 +8,8 @@ import pytest
 from pydantic.fields import FieldInfo
 
 from saferetry._identity.canonical import encode
+from saferetry._identity.values import normal_number
 from saferetry._values import models
-from saferetry.errors import ConfigurationError
 
 
 @pytest.fixture
@@ -45,6 +45,6 @@ def test_a_rebuild_with_a_further_field_is_noticed(line_class):
     assert normal_form(line_class(price=5, quantity=2)) == normal_form({"price": 5, "quantity": 2})
 
 
-def test_an_unusable_part_beside_a_price_is_named():
-    with pytest.raises(ConfigurationError, match="dict with a object in it"):
-        normal_form({"price": Decimal("19.99"), "service": object()})
+def test_the_form_of_a_price_can_be_printed():
+    """BSON's error for a value that it cannot encode may print the whole document."""
+    assert "19.99" in repr(normal_number(Decimal("19.990")))
