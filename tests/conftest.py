@@ -193,20 +193,22 @@ def pytest_collection_finish() -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Keep the tests of `make test-fast`, and their fixtures, from starting a server."""
+    faults.reset()
     with nullcontext() if needs_server(item) else servers_forbidden():
         return (yield)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
-    """Fail a test that has passed without meeting the fault that it has set up.
+    """Fail a test that has passed without meeting the fault that it has set up."""
+    with faults.check_for(item):
+        return (yield)
 
-    The workers of a parallel run compete for the cores, so a correct test's short deadline can pass
-    before the faulted command is sent. Only there, a test with that marker is exempt.
-    """
-    is_parallel = hasattr(item.config, "workerinput")
-    is_exempt = is_parallel and item.get_closest_marker("deadline_may_pass_first")
-    with nullcontext() if is_exempt else faults.required_to_fire():
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, object, object]:
+    """Check a fixture's failpoint too, whose count is known only when it is switched off."""
+    with faults.check_for(item):
         return (yield)
 
 

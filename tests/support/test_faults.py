@@ -1,12 +1,11 @@
 """A test fails if the fault that it has set up never fires."""
 
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from types import SimpleNamespace
 
 import pytest
 from pymongo import MongoClient
 
-from tests.conftest import pytest_runtest_call
 from tests.support import app_name, fail_command, faults
 
 
@@ -37,12 +36,12 @@ def test_outage_that_no_client_meets_fails_the_test(proxy, mode):
 def test_only_a_marked_test_of_a_parallel_run_is_exempt(marker, is_parallel, is_checked):
     config = SimpleNamespace(workerinput={}) if is_parallel else SimpleNamespace()
     markers = {"deadline_may_pass_first": marker}
-    call = pytest_runtest_call(SimpleNamespace(config=config, get_closest_marker=markers.get))
-    next(call)
+    item = SimpleNamespace(config=config, get_closest_marker=markers.get)
     faults.expect("the fault")
 
-    with pytest.raises(pytest.fail.Exception if is_checked else StopIteration):
-        next(call)
+    failure = pytest.raises(pytest.fail.Exception) if is_checked else nullcontext()
+    with failure, faults.check_for(item):
+        pass
     faults.allow_unfired()
 
 
