@@ -26,14 +26,15 @@ pytestmark = pytest.mark.parametrize("kind", WRITES)
 
 @pytest.fixture
 def store(api, proxy, standalone, monkeypatch):
-    """A store whose server is away for longer than the driver waits for it."""
+    """A store whose driver waits only briefly for a server that is away."""
     monkeypatch.setattr(common, "SERVER_SELECTION_TIMEOUT", 0.1)
     with standalone.direct() as admin:
-        yield Store(api, proxy(mode="refuse_new", target_port=standalone.port), admin)
+        yield Store(api, proxy(target_port=standalone.port), admin)
 
 
 async def test_write_outlasts_the_outage(store, request, kind):
     write, expected = WRITES[kind]
+    store.proxy.arm(mode="refuse_new")
     request.addfinalizer(events.listen(lambda _event: store.proxy.recover()))
     await done(write(store.orders()))
     assert store.values() == expected
@@ -41,7 +42,6 @@ async def test_write_outlasts_the_outage(store, request, kind):
 
 async def test_write_outlasts_a_connection_that_is_closed_during_its_handshake(store, kind):
     write, expected = WRITES[kind]
-    store.proxy.recover()
     orders = store.orders(serverSelectionTimeoutMS=int(1000 * PATIENCE))
     client = orders.database.client
     await done(client._select_server(writable_server_selector, None, "test"))  # only the monitor
@@ -57,6 +57,7 @@ async def test_write_that_was_received_after_the_outage_is_not_resent(store, req
         store.lose_replies("update", times=1)
 
     write, expected = WRITES[kind]
+    store.proxy.arm(mode="refuse_new")
     stop_listening = events.listen(come_back)
     request.addfinalizer(stop_listening)
     with pytest.raises(AutoReconnect):
