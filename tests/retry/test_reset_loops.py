@@ -1,10 +1,14 @@
 """A loop that resets and then adds is not left with the reset alone."""
 
+import tracemalloc
+
 import pytest
 from pymongo import UpdateMany, UpdateOne
 from pymongo.errors import AutoReconnect, OperationFailure
 
 from saferetry import Settings
+from saferetry._driver.bulk import Namespace, WriteOperation
+from saferetry._retry.guard.resets import Additions
 from saferetry.errors import RetryRefusedError
 from tests.support.driving import done
 
@@ -161,3 +165,24 @@ async def test_refuse_repeats_refuses_also_after_a_reset(store, name):
     await done(reset(orders))
     with pytest.raises(RetryRefusedError):
         await done(add(orders))
+
+
+def test_large_failed_insert_is_remembered_without_all_its_values():
+    orders = Namespace("shop", "orders")
+
+    def write(kind, statement):
+        return WriteOperation(namespace=orders, kind=kind, statement=statement)
+
+    def is_reset_by(query):
+        return additions.may_be_reset_by(write("update", {"q": query, "u": RESET, "multi": True}))
+
+    documents = [{"t": 1, "n": n, "sku": f"s{n}", "name": f"n{n}"} for n in range(10_000)]
+    writes = [write("insert", document) for document in documents]
+    tracemalloc.start()
+    try:
+        additions = Additions(writes)
+        size, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert size < 500_000
+    assert (is_reset_by({"sku": "s9999"}), is_reset_by({"t": 2})) == (True, False)

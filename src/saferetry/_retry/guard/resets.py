@@ -24,6 +24,7 @@ from saferetry._retry.guard.write_analysis import (
 
 _VALUE_TYPES = (*PLAIN_TYPES, UUID, bytes)
 _ANY = object()  # in place of a value that a filter leaves open, or that is not plain
+_MAX_VALUES = 1000  # remembered for a field other than `_id`; beyond that, it may have any value
 
 
 class Additions:
@@ -63,7 +64,9 @@ class _Group:
         self._statements += 1
         for name, value in values.items():
             self._named[name] += 1
-            self._values[name].add(_token_of(value))
+            known = self._values[name]
+            has_room = len(known) < _MAX_VALUES or name == "_id"
+            known.add(_token_of(value) if has_room else _ANY)
 
     def may_be_reset_by(self, update: Document) -> bool:
         conditions = dict(_required(update["q"]))
