@@ -75,6 +75,9 @@ def clinic(service):
         is_donor=True,
         children=1,
         blood="AB+",
+        allergies="None",
+        is_insured="True",
+        conditions={"diabetes": True, "deleted": False},
     )
     return clinic
 
@@ -92,6 +95,7 @@ def clinic(service):
         pytest.param(lambda patient: str(patient["card"].as_uuid()), id="UUID as text"),
         pytest.param(lambda patient: patient["scan"], id="bytes"),
         pytest.param(lambda patient: patient["address"]["lines"][0], id="part of a value"),
+        pytest.param(lambda patient: [patient["conditions"]], id="document of booleans"),
     ],
 )
 async def test_result_is_encrypted_and_a_repeat_gets_it_back(service, clinic, result_of):
@@ -180,6 +184,18 @@ async def test_key_is_found_in_the_formats_of_queryable_encryption(service, clin
 
     assert [await done(look_up("k")) for _ in range(2)] == ["219-09-9999"] * 2
     assert clinic.keys_of_records() == ["bob"]
+
+
+async def test_value_in_a_text_is_found_among_others_that_begin_alike(service, clinic):
+    clinic.admit("bob", ssn=SSN[:-1], note=f"{SSN} is not his")
+
+    @service.once()
+    async def look_up(key):
+        patients = await done(service.db.patients.find().sort("_id").to_list())
+        return f"the number is {patients[0]['ssn']}"
+
+    await done(look_up("k"))
+    assert clinic.keys_of_records() == ["ann"]
 
 
 async def test_encrypting_a_result_sends_no_command(service, clinic):

@@ -20,10 +20,10 @@ from saferetry._base.steps import Steps
 from saferetry._driver.backend import backend_of, is_async
 from saferetry._driver.types import AnyClient
 
-# The values that a client has decrypted, by their ciphertexts.
-Decrypted: TypeAlias = dict[Binary, object]
+# Takes a ciphertext, and the value that a client has decrypted it to.
+Collector: TypeAlias = Callable[[Binary, object], None]
 # Returns where to note what the running code decrypts, and for which clients.
-Collectors: TypeAlias = Callable[[], list[tuple[AnyClient, Decrypted]]]
+Collectors: TypeAlias = Callable[[], list[tuple[AnyClient, Collector]]]
 
 _ENCRYPTED_SUBTYPE = 6
 _ALGORITHM = "AEAD_AES_256_CBC_HMAC_SHA_512-Random"  # the one that accepts documents and arrays
@@ -47,8 +47,8 @@ def _decrypt(
     kwargs: Any,
 ) -> object:
     own = [
-        (client, values)
-        for client, values in collectors()
+        (client, collect)
+        for client, collect in collectors()
         if vars(client).get("_encrypter") is encrypter
     ]
     if not own:
@@ -60,9 +60,10 @@ def _decrypt(
         decrypted: bytes = yield partial(original, *args, **kwargs)
         if decrypted != reply:
             codec = _without_users_code(client.codec_options)
-            found = dict(_pairs(bson.decode(reply, codec), bson.decode(decrypted, codec)))
-            for _, values in own:
-                values.update(found)
+            before, after = bson.decode(reply, codec), bson.decode(decrypted, codec)
+            for ciphertext, value in _pairs(before, after):
+                for _, collect in own:
+                    collect(ciphertext, value)
         return decrypted
 
     return backend_of(client).run(decrypt_and_collect())

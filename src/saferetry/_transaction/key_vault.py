@@ -20,7 +20,7 @@ from typing import Any
 
 from saferetry._base.steps import Steps
 from saferetry._driver.binding import current_transaction, run_outside_transaction
-from saferetry._driver.decryption import Decrypted
+from saferetry._driver.decryption import Collector
 from saferetry._driver.encryption import KeyCaches, KeyVaultCall, intercept_encryption
 from saferetry._driver.types import AnyClient
 from saferetry._transaction.context import calling_attempts
@@ -36,9 +36,9 @@ def install_key_vault_rules() -> None:
     )
 
 
-def _collectors() -> list[tuple[AnyClient, Decrypted]]:
+def _collectors() -> list[tuple[AnyClient, Collector]]:
     running = (each for each in calling_attempts.get() if not each.has_ended)
-    return [(each.session.client, each.decrypted) for each in running]
+    return [(each.session.client, each.decrypted.add) for each in running]
 
 
 def _read_keys(call: KeyVaultCall) -> Steps[Any]:
