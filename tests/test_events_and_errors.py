@@ -62,6 +62,7 @@ def test_event_is_logged_at_the_level_of_its_kind(
         kind
         for kind in vars(errors).values()
         if isinstance(kind, type) and kind.__module__ == errors.__name__
+        if kind not in (errors.ParkCall, errors.PostponeCall)  # which the application raises
     ],
 )
 def test_error_is_picklable_and_is_neither_a_pymongo_error_nor_a_value_error(
