@@ -18,6 +18,7 @@ from saferetry._health import gauges
 from tests.support import CommandLog, Mongod, Proxy, faults, random_name
 from tests.support.broker import uses_embedded_broker
 from tests.support.clock import driven_clock
+from tests.support.extended import mark_extended
 from tests.support.kafka_distribution import HAS_CONSUMER_PROTOCOL
 from tests.support.kafka_fixtures import cheap_broker, kafka, open_shop, own_kafka, protocol, shop
 from tests.support.newest_mongodb import mark_for_newest_mongodb
@@ -164,6 +165,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker("server")
         mark_for_newest_mongodb(item)
         share_fixtures(item)
+    mark_extended(items)
     unavailable = ["apache_kafka"] if uses_embedded_broker() else []
     if not HAS_CONSUMER_PROTOCOL:
         unavailable.append("consumer_protocol")

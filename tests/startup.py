@@ -22,11 +22,12 @@ ROOT = Path(__file__).parents[1]
 INSTALL_COMMAND = "pip install -r requirements-dev.txt"
 
 # make has no selection of its own, so `make pytest` and `make test` get this one too.
-DEFAULT_MARKS = "not (slow or real_time or slice) and (both_runners or not async_twin)"
+DEFAULT_MARKS = "not (slow or extended or real_time or slice) and (both_runners or not async_twin)"
 DEFAULT_WORKERS = 6
 
 _LEFT_OUT = (
-    "Left out: the slow and real-time tests, most async twins, and the slices of the long suites.",
+    "Left out: the slow and real-time tests, the suites, most async twins, and all but the first",
+    "case of each test that needs a server.",
     "To include them, name a file or folder, as in `pytest tests/retry`.",
     "CONTRIBUTING.md has the commands for the long suites, Apache Kafka and the last release.",
 )

@@ -13,6 +13,8 @@ import pytest
 from tests import startup
 from tests.startup import DEFAULT_WORKERS, INSTALL_COMMAND, ROOT, requirements
 
+pytestmark = pytest.mark.extended  # most of them start pytest
+
 SAMPLES = """
 import pytest
 

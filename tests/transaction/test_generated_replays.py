@@ -23,7 +23,7 @@ from tests.support.driving import done
 from tests.support.service import sync_only
 from tests.support.sessions import open_transactions
 
-pytestmark = pytest.mark.usefixtures("driven_clock")
+pytestmark = [pytest.mark.usefixtures("driven_clock"), pytest.mark.extended]
 
 SEEDS = range(int(os.environ.get("REPLAY_SEEDS", "60")))
 IDS = range(6)

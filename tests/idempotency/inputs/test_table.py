@@ -139,6 +139,7 @@ async def check_row(bench, name, size, holders, folder):
     assert outcomes == dict.fromkeys(outcomes, source.outcome)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "size"), [r for r in ROWS if not SOURCES[r[0]].needs_server])
 async def test_in_each_kind_of_argument(name, size, tmp_path):
     api = Api("async" if SOURCES[name].is_async else "sync")
