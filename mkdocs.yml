@@ -39,6 +39,7 @@ nav:
       - Kafka:
           - existing-consumer.md
           - Tutorial: tutorial.md
+          - consumer.md
           - kafka.md
           - dead-letters.md
           - outbox.md

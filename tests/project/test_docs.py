@@ -26,7 +26,7 @@ from tests.support.manual import BLOCK, ROOT
 
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 # These need several terminals, and have their own tests.
-WALKTHROUGHS = ("tutorial.md", "endpoint.md")
+WALKTHROUGHS = ("tutorial.md", "consumer.md", "endpoint.md")
 PAGES_WITH_EXAMPLES = [
     page for page in PAGES if "```python" in page.read_text() and page.name not in WALKTHROUGHS
 ]

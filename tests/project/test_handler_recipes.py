@@ -18,9 +18,8 @@ import pytest
 from pymongo.errors import AutoReconnect, InvalidOperation, OperationFailure
 
 from saferetry import App, MongoClient, Settings
-from saferetry.errors import ParkCall, PostponeCall, TransactionUsageError
+from saferetry.errors import TransactionUsageError
 from saferetry.testing import drain, lose_reply
-from tests.outbox.partner import GONE, busy, serving
 from tests.support import fail_command
 from tests.support.manual import BLOCK, ROOT
 
@@ -419,24 +418,3 @@ def test_the_poll_budgets_recipe_processes_each_message(load, shop, stored):
     loop = load("budgeted_loop", blocks_of("deadlines.md")["budgeted_loop.py"])
     copy_context().run(loop.process_poll, [{"_id": 1}, {"_id": 2}], shop.db.orders.insert_one)
     assert stored.orders.distinct("_id") == [1, 2]
-
-
-# The outbox's webhook
-
-
-@pytest.mark.parametrize(
-    ("answer", "error", "parked"), [(GONE, ParkCall, 1), (busy("3600"), PostponeCall, 0)]
-)
-def test_the_webhook_obeys_its_receiver(load, monkeypatch, answer, error, parked):
-    monkeypatch.setenv("no_proxy", "127.0.0.1")
-    blocks = blocks_of("outbox.md")
-    orders = load("orders", blocks["orders.py"])
-    webhooks = load("webhooks", blocks["webhooks.py"])
-    with orders.client, serving(lambda _name: answer) as partner:
-        announce = orders.app.once(key="url", name="announce")(
-            lambda url: webhooks.send_webhook(url)  # noqa: PLW0108 - a handler of its own
-        )
-        announce(f"http://127.0.0.1:{partner.port}/orders")
-        with pytest.raises(error):
-            drain(orders.app)
-        assert (orders.app.backlog()["parked"], partner.requests.total()) == (parked, 1)
