@@ -4,6 +4,7 @@ import asyncio
 import logging
 import sys
 import threading
+import time
 from contextlib import ExitStack
 from unittest import mock
 
@@ -21,6 +22,9 @@ from saferetry.errors import SafeRetryError
 from tests.consumer.waiting import both_apis
 from tests.support import PATIENCE, eventually, fail_command, hold_inserts
 from tests.support.driving import Api, done
+from tests.support.service import whole_batches
+
+__all__ = ["whole_batches"]
 
 pytestmark = pytest.mark.real_time
 
@@ -246,7 +250,37 @@ def test_a_wait_outside_a_transaction_stops_the_worker(worker, transaction):
         worker.assert_stops(CHECK_FIRST)
 
 
+@both_apis
+@pytest.mark.slow
+@pytest.mark.usefixtures("whole_batches")
+def test_the_slow_callbacks_of_a_shared_transaction_do_not_add_up_to_a_hang(worker, shop, api_name):
+    """A cache is down, so the callback of each message waits for its timeout."""
+    effects = worker.connect(api_name)
+    committed = []
+
+    async def invalidate():
+        committed.append(len(shop.effects))
+        await done((asyncio.sleep if api_name == "async" else time.sleep)(0.5))
+
+    def insert():
+        saferetry.best_effort_on_commit(Api(api_name).function(invalidate))
+        return effects.insert_one({"value": "order"})
+
+    worker.handle_with(insert, max_batch_size=10)
+    shop.produce(["order"] * 7)
+    with worker.running() as run:
+        eventually(lambda: run.done() or len(committed) == 8)
+        eventually(lambda: run.done() or worker.app.partitions()[0].offset == 8)
+    assert committed.count(8) >= 6, "the last batch was too short to outlast the interval"
+
+
 # What hangs outside the handler
+
+
+def test_a_callback_that_hangs_stops_the_worker(worker):
+    worker.connect()
+    worker.handle_with(lambda: saferetry.best_effort_on_commit(worker.hang))
+    worker.assert_stops(CHECK_FIRST)
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from saferetry import best_effort_on_commit
 from saferetry._base.steps import current_caller
 from saferetry.errors import TransactionUsageError
 from saferetry.testing import deliver_twice, drain, make_message
+from tests.support import PATIENCE
 from tests.support.clock import stopped_clock
 from tests.support.driving import done
 from tests.support.service import async_only, sync_only
@@ -234,6 +235,28 @@ async def test_an_async_handler_awaits_its_callbacks(shop):
 
     await place("order-7")
     assert counted == ["async", "lambda", "plain"]
+
+
+@async_only
+async def test_a_task_or_a_future_that_a_callback_returns_is_not_awaited(shop, caplog):
+    load = asyncio.get_running_loop().create_future()
+    cache = {"order-7": load}
+    refreshes = []
+
+    def refresh_in_background():
+        refreshes.append(asyncio.create_task(asyncio.Event().wait()))
+        return refreshes[-1]
+
+    @shop.once()
+    async def place(key):
+        await insert(shop, key)
+        best_effort_on_commit(cache.pop, key, None)
+        best_effort_on_commit(refresh_in_background)
+
+    await asyncio.wait_for(place("order-7"), PATIENCE)
+    (refresh,) = refreshes
+    assert (cache, load.done(), refresh.done(), caplog.text) == ({}, False, False, "")
+    refresh.cancel()
 
 
 @async_only

@@ -6,6 +6,7 @@ record that a later lookup finds may be a concurrent call's, which has run its o
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import logging
 from collections.abc import Callable
@@ -21,6 +22,7 @@ from saferetry._error_details import exc_info_of, format_for_log
 from saferetry._idempotency.decorated import is_decorated
 from saferetry._retry.operation_budget import has_outer_retries
 from saferetry._transaction.base import Transaction
+from saferetry._transaction.budget import RetryBudget
 from saferetry._transaction.context import active_scopes
 from saferetry._transaction.outside import outside_transaction
 from saferetry.errors import TransactionUsageError
@@ -42,9 +44,10 @@ def best_effort_on_commit(
     use `App.after_commit`.
 
     Callbacks run in order, in the handler's thread or task and outside any transaction, before the
-    call returns. An async handler awaits async ones. An exception is logged, and neither stops the
-    others nor fails the call. A nested call or an inner transaction that is rolled back drops its
-    own callbacks. A call that records no key runs again at a repeat, and so do its callbacks.
+    call returns. An async handler awaits async ones, but not a task or a future that one returns.
+    An exception is logged, and neither stops the others nor fails the call. A nested call or an
+    inner transaction that is rolled back drops its own callbacks. A call that records no key runs
+    again at a repeat, and so do its callbacks.
 
     Raises:
         TypeError: the function is a handler, an after-commit function or a generator function, or
@@ -63,7 +66,7 @@ def best_effort_on_commit(
             "pool.submit(copy_context().run, f)"
         )
     _check(function, can_await=is_async(transaction.session.client))
-    transaction.add_callback(partial(_run, partial(function, *args, **kwargs)))
+    transaction.add_callback(partial(_run, partial(function, *args, **kwargs), transaction.budget))
 
 
 def _handlers_transaction() -> Transaction | None:
@@ -92,14 +95,15 @@ def _check(function: object, *, can_await: bool) -> None:
         raise TypeError(f"best_effort_on_commit: {_NOT_AWAITED}")
 
 
-def _run(call: partial[object], handler: str) -> Steps[None]:
+def _run(call: partial[object], budget: RetryBudget, handler: str) -> Steps[None]:
     """Call a callback. The handler's work is done, so an error is only logged."""
+    budget.on_callback_start()
     # A handler on another cluster may have made the call, and its rollback must not undo this.
     context = nullcontext() if _handlers_transaction() is None else outside_transaction()
     token = has_outer_retries.set(False)  # nothing repeats a callback's operations but the client
     try:
         with context:
-            result = yield from call_handler(call)
+            result = yield from call_handler(partial(_without_future, call))
     except Exception as exc:  # noqa: BLE001 - the application's own
         _log_failure(call, handler, format_for_log(exc), exc)
     else:
@@ -108,6 +112,15 @@ def _run(call: partial[object], handler: str) -> Steps[None]:
             _log_failure(call, handler, f"TypeError: {_NOT_AWAITED}")
     finally:
         has_outer_retries.reset(token)
+
+
+def _without_future(call: partial[object]) -> object:
+    """Call a callback, and drop a task or a future that it returns, as `cache.pop` may.
+
+    Those need no `await` to run. They may never end, and would be cancelled with the caller.
+    """
+    result = call()
+    return None if asyncio.isfuture(result) else result
 
 
 def _log_failure(
