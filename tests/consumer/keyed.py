@@ -107,6 +107,17 @@ class Ledger:
         return sorted(record["_id"]["key"] for record in self.service.records.find())
 
 
+@pytest.fixture
+def mode():
+    """The mode of a test without `each_mode`."""
+    return "shared"
+
+
+@pytest.fixture
+def ledger(service, mode):
+    return Ledger(service, mode)
+
+
 def _count(counter, app, event):
     if event.app == app:
         counter[event.kind] += 1

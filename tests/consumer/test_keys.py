@@ -14,24 +14,14 @@ from pydantic import BaseModel, Field
 from saferetry import App, Message, header
 from saferetry.errors import KeyReusedError, SafeRetryError
 from saferetry.testing import AsyncMockClient, MockClient, feed, feed_async, make_message
-from tests.consumer.keyed import MODES, Ledger, Payment, each_mode, payment
+from tests.consumer.keyed import MODES, Ledger, Payment, each_mode, ledger, mode, payment
 from tests.support import random_name
 from tests.support.driving import done
 from tests.support.service import whole_batches
 
-__all__ = ["whole_batches"]
+__all__ = ["ledger", "mode", "whole_batches"]
 
 pytestmark = pytest.mark.usefixtures("whole_batches")
-
-
-@pytest.fixture
-def mode():
-    return "shared"
-
-
-@pytest.fixture
-def ledger(service, mode):
-    return Ledger(service, mode)
 
 
 def errors_of(letters):

@@ -10,24 +10,14 @@ import pytest
 
 from saferetry import outside_transaction
 from saferetry.errors import KeyReusedError
-from tests.consumer.keyed import Ledger, each_mode, payment
+from tests.consumer.keyed import each_mode, ledger, mode, payment
 from tests.support import PATIENCE
 from tests.support.driving import done
 from tests.support.service import replay_disabled, whole_batches
 
-__all__ = ["replay_disabled", "whole_batches"]
+__all__ = ["ledger", "mode", "replay_disabled", "whole_batches"]
 
 pytestmark = pytest.mark.usefixtures("whole_batches")
-
-
-@pytest.fixture
-def mode():
-    return "shared"
-
-
-@pytest.fixture
-def ledger(service, mode):
-    return Ledger(service, mode)
 
 
 def offsets_of(letters):
