@@ -302,6 +302,7 @@ class Worker:
                 raise HandlerError
 
 
+@pytest.mark.slow
 def test_next_owner_of_the_partition_starts_at_the_undone_message(shop):
     shop.produce(["a", "b", "bad", "c"])
     runs = []
