@@ -100,6 +100,10 @@ NO_RESETS = {
         update({}, ADD),
     ),
     "free and paying accounts": (update({"state": "free"}, RESET), update({"state": "new"}, ADD)),
+    "clear one account and add to very many others": (
+        update({"account": "clearing"}, RESET),
+        bulk(*(UpdateOne({"account": number}, ADD) for number in range(1200))),
+    ),
     "another request's replace_one": (lambda c: c.replace_one({"t": 1}, {"n": 0}), update({}, ADD)),
     "update_one": (lambda c: c.update_one({}, RESET), update({}, ADD)),
     "another field": (update({}, {"$set": {"t": 2}}), update({}, ADD)),

@@ -7,6 +7,7 @@ loop that retires the old rows and then inserts new ones.
 
 from __future__ import annotations
 
+from array import array
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from uuid import UUID
@@ -23,8 +24,6 @@ from saferetry._retry.guard.write_analysis import (
 )
 
 _VALUE_TYPES = (*PLAIN_TYPES, UUID, bytes)
-_ANY = object()  # in place of a value that a filter leaves open, or that is not plain
-_MAX_VALUES = 1000  # remembered for a field other than `_id`; beyond that, it may have any value
 
 
 class Additions:
@@ -58,15 +57,18 @@ class _Group:
         self._paths: set[FieldPath] = set()
         self._statements = 0
         self._named = Counter[str]()  # how many statements name each field
-        self._values = defaultdict[str, set[object]](set)
+        # An array takes a tenth of a set's memory, and a failed load may have millions of values.
+        self._hashes: defaultdict[str, array[int]] = defaultdict(lambda: array("q"))
+        self._open: set[str] = set()  # the fields with a range, or a value that is not plain
 
     def _note_values(self, values: Document) -> None:
         self._statements += 1
         for name, value in values.items():
             self._named[name] += 1
-            known = self._values[name]
-            has_room = len(known) < _MAX_VALUES or name == "_id"
-            known.add(_token_of(value) if has_room else _ANY)
+            if (token := _token_of(value)) is None:
+                self._open.add(name)
+            else:
+                self._hashes[name].append(token)
 
     def may_be_reset_by(self, update: Document) -> bool:
         conditions = dict(_required(update["q"]))
@@ -81,13 +83,12 @@ class _Group:
     def _may_have(self, name: str, condition: object) -> bool:
         """Return False if a condition demands a plain value that none of the documents has."""
         wanted = _token_of(condition)
-        values = self._values.get(name, ())
-        if wanted is _ANY or wanted in values:
+        if wanted is None or wanted in self._hashes.get(name, ()):
             return True
         if name == "_id":  # an ODM saves one document that way, which is no reset of the others
             return False
         is_always_named = self._named[name] == self._statements
-        return _ANY in values or not (is_always_named or self._rules_out(name, condition))
+        return name in self._open or not (is_always_named or self._rules_out(name, condition))
 
     def _rules_out(self, name: str, value: object) -> bool:  # noqa: ARG002
         """Return whether a document lacks this value if its statement does not name the field."""
@@ -132,7 +133,7 @@ def _accepts_absence(condition: object) -> bool:
     return condition.get("$exists") is False or condition.get("$ne") is not None
 
 
-def _token_of(value: object) -> object:
-    """Return what stands for a value. A hash keeps no data, and a collision only ends a refusal."""
+def _token_of(value: object) -> int | None:
+    """Return a plain value's hash, which keeps no data. A collision only ends a refusal."""
     is_plain = isinstance(value, _VALUE_TYPES) and type(value).__hash__ is not None
-    return hash(value) if is_plain else _ANY
+    return hash(value) if is_plain else None
