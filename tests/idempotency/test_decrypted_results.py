@@ -12,6 +12,7 @@ from pymongo.encryption import Algorithm
 from pymongo.errors import EncryptionError
 
 import saferetry
+from saferetry._values.decrypted import DecryptedValues
 from tests.support.driving import done
 from tests.support.encryption import VAULT, auto_encryption, client_encryption
 
@@ -78,6 +79,8 @@ def clinic(service):
         allergies="None",
         is_insured="True",
         conditions={"diabetes": True, "deleted": False},
+        diagnoses=["E11", "I10"],
+        visits=[1],
     )
     return clinic
 
@@ -96,6 +99,7 @@ def clinic(service):
         pytest.param(lambda patient: patient["scan"], id="bytes"),
         pytest.param(lambda patient: patient["address"]["lines"][0], id="part of a value"),
         pytest.param(lambda patient: [patient["conditions"]], id="document of booleans"),
+        pytest.param(lambda patient: {"codes": patient["diagnoses"]}, id="list of short codes"),
     ],
 )
 async def test_result_is_encrypted_and_a_repeat_gets_it_back(service, clinic, result_of):
@@ -198,6 +202,16 @@ async def test_value_in_a_text_is_found_among_others_that_begin_alike(service, c
     assert clinic.keys_of_records() == ["ann"]
 
 
+def test_notes_that_begin_alike_are_not_each_tried_at_every_sentence():
+    notes = [f"Patient {number} is well. " + "Patient rests. " * number for number in range(70)]
+    values = DecryptedValues()
+    for note in notes:
+        values.add(Binary(note.encode()), note)
+    assert all(values.ciphertext_shown_by(f"<{note}>") == Binary(note.encode()) for note in notes)
+    report = "\n".join(notes)
+    assert sum(map(len, values._candidates_in(report))) < 5 * len(report)
+
+
 async def test_encrypting_a_result_sends_no_command(service, clinic):
     @service.once()
     async def look_up(key, field):
@@ -231,10 +245,11 @@ async def test_repeat_raises_once_the_key_is_deleted(service, clinic):
     [
         {"erased": True},
         {"deleted": 1},
+        {"deleted": [1]},
         {"status": "erased", "blood": "AB+", "ward": "cardiology"},
         {"ticket": 1_845_007, "at": BORN.replace(hour=23)},
     ],
-    ids=["boolean", "count", "texts", "digits by chance"],
+    ids=["boolean", "count", "list of one count", "texts", "digits by chance"],
 )
 async def test_erasure_can_be_repeated_without_the_key(service, clinic, result):
     @service.once()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from bson import UUID_SUBTYPE, Binary
 
@@ -11,6 +11,7 @@ from saferetry._base.clock import DATE_TYPES
 from saferetry._values.models import leaves_of
 
 _MIN_LENGTH = 4  # characters; a shorter value occurs by chance, as does a `bool`
+_PREFIX_GROWTH = 4  # each prefix in the index is this many times as long as the one before
 _UUID_BYTES = 16
 
 
@@ -23,16 +24,22 @@ class DecryptedValues:
 
     def __init__(self) -> None:
         self._ciphertexts: dict[str, Binary] = {}
-        self._lengths: dict[str, set[int]] = {}  # of those texts, by their first characters
+        # The lengths of those texts, by their longest prefix in the index. The shorter prefixes
+        # lead there, so that a common first word does not make a search try every length.
+        self._lengths: dict[str, set[int]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._ciphertexts)
 
     def add(self, ciphertext: Binary, value: object) -> None:
         """Note what a ciphertext has been decrypted to."""
-        for text in list(_spellings_of(value)) or map(_outline_of, _documents_in(value)):
+        for text in list(_spellings_of(value)) or _outlines_in(value):
             self._ciphertexts[text] = ciphertext
-            self._lengths.setdefault(text[:_MIN_LENGTH], set()).add(len(text))
+            size = _MIN_LENGTH
+            while size * _PREFIX_GROWTH <= len(text):
+                self._lengths.setdefault(text[:size], set())
+                size *= _PREFIX_GROWTH
+            self._lengths.setdefault(text[:size], set()).add(len(text))
 
     def ciphertext_shown_by(self, result: object) -> Binary | None:
         """Return the ciphertext of the longest decrypted value that a result holds, if any.
@@ -54,17 +61,21 @@ class DecryptedValues:
                 yield from self._candidates_in_text(_text_of(leaf))
             else:
                 yield _text_of(leaf)
-        for document in _documents_in(result):
-            yield _outline_of(document)
-            # Its keys count too, because a result may count patients by their diagnosis.
-            yield from map(_text_of, _telling_leaves_of(list(document)))
+        yield from _outlines_in(result)
+        for container in _containers_in(result):
+            if isinstance(container, Mapping):  # a result may count patients by their diagnosis
+                yield from map(_text_of, _telling_leaves_of(list(container)))
 
     def _candidates_in_text(self, text: str) -> Iterator[str]:
         for start in range(len(text) - _MIN_LENGTH + 1):
-            if lengths := self._lengths.get(text[start : start + _MIN_LENGTH]):
+            size = _MIN_LENGTH
+            while (lengths := self._lengths.get(text[start : start + size])) is not None:
                 for length in lengths.copy():  # another thread may be decrypting
                     if start + length <= len(text):
                         yield text[start : start + length]
+                size *= _PREFIX_GROWTH
+                if start + size > len(text):
+                    break
 
 
 def _spellings_of(value: object) -> Iterator[str]:
@@ -87,16 +98,20 @@ def _text_of(leaf: object) -> str:
     return leaf.decode(errors="surrogateescape") if isinstance(leaf, bytes) else str(leaf)
 
 
-def _outline_of(document: Mapping[object, object]) -> str:
-    """Return a text for a document, such as `{"diabetes": True}`, that is a secret only whole."""
-    return repr([*document, *map(_text_of, leaves_of(document))])
+def _outlines_in(value: object) -> Iterator[str]:
+    """Yield texts for secrets of short parts, such as `{"diabetes": True}` or `["E11", "I10"]`."""
+    for container in _containers_in(value):
+        if isinstance(container, Mapping):
+            yield repr([*container, *map(_text_of, leaves_of(container))])
+        elif all(isinstance(item, str | int | float) for item in container):
+            texts = list(map(_text_of, _telling_leaves_of(container)))
+            if sum(map(len, texts)) >= _MIN_LENGTH:
+                yield repr(tuple(texts))
 
 
-def _documents_in(value: object) -> Iterator[Mapping[object, object]]:
-    """Yield the mappings in a value that are not empty, including the value itself."""
-    if isinstance(value, Mapping) and value:
+def _containers_in(value: object) -> Iterator[Collection[object]]:
+    """Yield the mappings and lists in a value that are not empty, including the value itself."""
+    if isinstance(value, Mapping | list | tuple) and value:
         yield value
-        value = list(value.values())
-    if isinstance(value, list | tuple):
-        for item in value:
-            yield from _documents_in(item)
+        for item in value.values() if isinstance(value, Mapping) else value:
+            yield from _containers_in(item)
