@@ -299,6 +299,8 @@ def test_an_outage_in_the_factory_is_named_and_gives_status_1(
         ("raise OperationFailure('stepped down', 189)", 1, "OperationFailure 189"),
         ("raise KafkaException(KafkaError(KafkaError._TRANSPORT))", 1, "KafkaException"),
         ("raise ConnectionRefusedError('the vault')", 1, "ConnectionRefusedError"),
+        ("raise LookupError('no vault') from TimeoutError()", 1, "LookupError: no vault"),
+        ("raise LookupError from KafkaException(KafkaError(KafkaError._TRANSPORT))", 1, "Kafka"),
         ("raise OperationFailure('another index has that name', 86)", 2, "OperationFailure"),
         ("raise OperationFailure('Authentication failed', 18)", 2, "OperationFailure"),
         ("raise AutoReconnect('certificate verify failed')", 2, "certificate"),
@@ -317,6 +319,38 @@ def test_only_an_error_of_the_factory_that_may_pass_gives_status_1(
             {statement}
     """)
     status, _, err = project.main("run", f"{module}:create_app", "--log-format", "json")
+    message = json.loads(err)["message"]
+    assert (status, "cannot import" in message) == (expected, expected == 2)
+    assert named in message
+
+
+@pytest.mark.parametrize(
+    ("call", "fallback", "expected", "named"),
+    [
+        ("urllib.request.urlopen(url)", "raise", 1, "URLError"),
+        ("requests.get(url)", "raise", 1, "host='127.0.0.1'"),
+        ("httpx.get(url)", "raise", 1, "ConnectError"),
+        ("await httpx.AsyncClient().get(url)", "raise", 1, "ConnectError"),
+        ("requests.get(url)", "return DEFAULST", 2, "NameError"),
+    ],
+)
+def test_a_service_that_the_factory_cannot_reach_gives_status_1(
+    project, root_logger, monkeypatch, call, fallback, expected, named
+):
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        module = project.module(f"""
+            import httpx, requests, urllib.request
+
+            async def create_app():
+                url = "http://127.0.0.1:{closed.getsockname()[1]}/settings"
+                try:
+                    {call}
+                except Exception:
+                    {fallback}
+        """)
+        status, _, err = project.main("run", f"{module}:create_app", "--log-format", "json")
     message = json.loads(err)["message"]
     assert (status, "cannot import" in message) == (expected, expected == 2)
     assert named in message

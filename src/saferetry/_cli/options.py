@@ -281,9 +281,12 @@ def _running_users_code(failure: str) -> Iterator[None]:
     except Exception as exc:
         place = _place_of(exc)
         if (outage := outage_behind(exc)) is not None:
+            # Only the app's own error may tell which service is meant, or show a bug in a fallback.
+            errors = [exc] if outage is exc else [exc, outage]
+            named = ", after ".join(f"{error_name(each)}: {describe(each)}" for each in errors)
             raise StartupOutageError(
-                f"the app has met a transient error while it was loaded, so try again: "
-                f"{error_name(outage)}: {describe(outage)}" + (f" ({place})" if place else "")
+                f"the app has met a transient error while it was loaded, so try again: {named}"
+                + (f" ({place})" if place else "")
             ) from exc
         cause = str(exc) if isinstance(exc, SafeRetryError) else f"{type(exc).__name__}: {exc}"
         if place:
