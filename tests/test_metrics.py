@@ -12,7 +12,10 @@ from prometheus_client import CollectorRegistry
 
 from saferetry import App, events, metrics
 from saferetry.testing import MockClient, feed
+from tests.cli.shop_commands import async_app
 from tests.support import random_name
+
+__all__ = ["async_app"]
 
 
 @pytest.fixture
@@ -112,6 +115,32 @@ def test_both_count_each_message_of_a_topic_once(monkeypatch, options, fallback)
     points = exported["saferetry.messages"].data.data_points
     assert {point.attributes["kind"]: point.value for point in points} == expected
     provider.shutdown()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["sync", "async"])
+def test_a_worker_counts_the_messages_of_its_batches(shop, monkeypatch, request, kind) -> None:
+    monkeypatch.setattr(events, "_listeners", set())
+    registry = CollectorRegistry()
+    metrics.to_prometheus(registry)
+    app = shop.app() if kind == "sync" else request.getfixturevalue("async_app")
+
+    def add(message) -> None:
+        app.client[shop.db.name].effects.insert_one({"value": int(message.value())})
+
+    async def add_async(message) -> None:
+        await app.client[shop.db.name].effects.insert_one({"value": int(message.value())})
+
+    keys = {"key": lambda message: message.value().decode(), "same": ()}
+    subscribe = app.topic(shop.name, max_batch_size=50, dead_letters=shop.dead, **keys)
+    subscribe(add if kind == "sync" else add_async)
+    shop.produce([*range(100), "one hundred", 7, 8, *range(100, 135)])
+    shop.consume(app)
+
+    labels = {"app": shop.name, "topic": shop.name}
+    for outcome, count in ("done", 135), ("skipped", 2), ("failed", 1):
+        total = registry.get_sample_value("saferetry_messages_total", {**labels, "kind": outcome})
+        assert total == count
 
 
 def test_both_measure_the_waits_for_each_collection(monkeypatch: pytest.MonkeyPatch) -> None:

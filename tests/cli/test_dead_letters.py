@@ -15,11 +15,11 @@ from saferetry._cli.dead_letters import format_time
 from saferetry._consumer.admin.redrive import DeadLetterQueue, LetterFilter
 from saferetry._registry import registry_of
 from saferetry.errors import ConfigurationError
-from tests.cli.shop_commands import cli, fail, store_offset, text_of
+from tests.cli.shop_commands import async_app, cli, fail, store_offset, text_of
 from tests.consumer.dead_letters import open_queue, write_letter_of_0_2
 from tests.support import fail_command
 
-__all__ = ["cli", "fail"]
+__all__ = ["async_app", "cli", "fail"]
 
 
 class Order(BaseModel):
@@ -100,6 +100,16 @@ def test_old_messages_that_have_just_failed_are_counted_outside_the_filter(app, 
     output = text_of(cli(app, f"dead-letters {command}", "--since", "1h"))
     assert "no dead letters match; 2 waiting outside the filter" in output
     assert "a message's own timestamp, not the time of its failure" in output
+
+
+def test_an_async_app_counts_the_messages_outside_the_filter_too(shop, async_app, fail, cli):
+    @async_app.topic(shop.name, dead_letters=shop.dead)
+    async def ignore(_message):
+        pass
+
+    fail(age=7200)
+    output = text_of(cli(async_app, "dead-letters redrive", "--since", "1h"))
+    assert "no dead letters match; 1 waiting outside the filter" in output
 
 
 def test_only_waiting_messages_are_counted_outside_the_filter(shop, app, fail, cli):

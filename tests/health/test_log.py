@@ -10,9 +10,12 @@ from saferetry._cli.logs import _JsonFormatter
 from saferetry._runtime.status import StatusReporter
 from tests.cli.inspected import REFERENCE
 from tests.cli.runner import run_cli
+from tests.cli.shop_commands import async_app
 from tests.cli.status_reports import add_handler, produce
 from tests.support import eventually
 from tests.support.shop import FAST_JOIN_SETTINGS
+
+__all__ = ["async_app"]
 
 
 @pytest.fixture
@@ -48,6 +51,27 @@ def test_an_assignment_a_pause_its_end_and_a_revocation(shop, app, lines, kinds)
         f"{shop.name} gives up {shop.name}/0 at offset 1",
     ]
     assert kinds.count("paused") == 1
+
+
+@pytest.mark.parametrize("kind", ["sync", "async"])
+def test_a_worker_that_a_message_stops_gives_up_at_that_message(shop, lines, request, kind):
+    app = shop.app() if kind == "sync" else request.getfixturevalue("async_app")
+
+    def add(message):
+        app.client[shop.db.name].effects.insert_one({"value": int(message.value())})
+
+    async def add_async(message):
+        await app.client[shop.db.name].effects.insert_one({"value": int(message.value())})
+
+    app.topic(shop.name, max_batch_size=10)(add if kind == "sync" else add_async)
+    shop.produce([0, 1, "two", 3])
+    with pytest.raises(ValueError, match="two"):
+        shop.consume(app)
+    assert shop.effects == [0, 1]
+    assert lines("assigned", "gives up") == [
+        f"{shop.name} is assigned {shop.name}/0 at offset 0",
+        f"{shop.name} gives up {shop.name}/0 at offset 2",
+    ]
 
 
 @pytest.mark.slow
