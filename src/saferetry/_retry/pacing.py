@@ -4,6 +4,16 @@ A backoff slows down one call, but a thousand calls that each pause for a second
 thousand retries a second. Calls that fail in the same way therefore also wait for each other, and
 together retry at a constant rate. Each gets a last try before its time ends, and each that gets
 through resumes others.
+
+Waiting must not harm a call that could succeed, or any other client. These calls do not wait:
+
+- a call before its first retry, because a single failure says little, and before its last try;
+- an operation that has timed out, or found no server or free connection, and so is slow already;
+- a rerun that `retry_on` causes, because such errors may have nothing in common;
+- a call that may hold locks. A commit waits only if its error shows that the transaction has ended.
+
+The client cannot tell a collection's shards apart. While one shard keeps rejecting writes, a call
+that gets the same error twice from another shard therefore waits too.
 """
 
 from __future__ import annotations

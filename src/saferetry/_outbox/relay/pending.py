@@ -1,4 +1,11 @@
-"""The relay's messages: reading, holding and deleting them, and which topic is next."""
+"""The relay's messages: reading, holding and deleting them, and which topic is next.
+
+One write to hundreds of messages can outlast the socket timeout or the lease, which ends the term.
+Its changes so far remain, and the server usually keeps running it. If each new term began that work
+again, none might ever finish. So a term writes only what is left of a delete, a hold, a stamping or
+a release. It does not stamp the rest of a delete first, because the delete that is still running
+would then skip those messages. It completes a release before it sends anything.
+"""
 
 from __future__ import annotations
 

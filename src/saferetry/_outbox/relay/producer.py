@@ -3,6 +3,14 @@
 Kafka cannot be asked whether a transaction has committed. But a transaction can include a consumer
 group's offset, so each one sets that of an otherwise unused group to a random number: its receipt.
 It does so for each of its topics, because Kafka deletes a topic's offsets together with it.
+
+A commit request names the producer's epoch, but not its transaction (KIP-890). If a request is
+delayed and librdkafka resends it, the first copy can arrive during the next round. Kafka then
+commits what that round has sent so far, possibly without its receipt, and it would be sent again.
+
+librdkafka does not report a resend, but is configured to pause for about half a second before one.
+A quicker commit was therefore sent only once. After a slower one, the relay keeps its lease and
+connects a new producer, whose higher epoch makes Kafka reject the late copy.
 """
 
 from __future__ import annotations
