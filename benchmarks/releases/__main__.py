@@ -2,6 +2,21 @@
 
 Each contender has its own process, and they take turns in short rounds. A figure is the median of
 the rounds' ratios of this tree's time to the other's, so a figure above 1 means that it is slower.
+
+The rows time these programs, with a sync and an async client on loopback:
+
+- `update_many`: one call outside a handler. Plain PyMongo makes the same call.
+- Result: an `@app.once` call that inserts an order and returns the value. Plain PyMongo inserts the
+  order and a record with the value in `with_transaction`.
+- `publish`, record a call: such a call, which stores one message or one after-commit call while no
+  worker runs. Plain PyMongo also inserts the value into an outbox, without any checks.
+- Make a call: a worker's time from one call of its backlog to the next. Plain PyMongo claims a
+  document, validates the value and deletes the document.
+- Topic, batch: a backlog in one partition, with one insert for each message, from its sending until
+  the last insert returns. Plain PyMongo polls, validates and inserts without a transaction.
+
+A line of an order has a `Decimal` and a float. Only models are annotated. The topics' rows include
+the producer's time, which is the same for all contenders.
 """
 
 from __future__ import annotations
