@@ -19,11 +19,14 @@ from tests.support.topic_reader import read_to_end
 __all__ = ["registry"]
 
 CONTEXT = SerializationContext("orders", MessageField.VALUE)
+PAGES = ("docs/types.md", "examples/avro/README.md")
 
 
 def save_examples(folder: Path, names: dict[str, str]) -> None:
     """Save the page's modules, with other names for the app and the topics of a shared broker."""
-    for _, title, text in BLOCK.findall((ROOT / "docs/types.md").read_text("utf-8")):
+    for _, title, text in BLOCK.findall(
+        "".join((ROOT / page).read_text("utf-8") for page in PAGES)
+    ):
         if title:
             code = text
             for printed, name in names.items():

@@ -153,3 +153,23 @@ def test_an_empty_or_missing_key_is_refused(seats):
 
 def test_a_user_cannot_spell_another_users_key(seats):
     assert [book(seats, "ann", "a/b"), book(seats, "ann/a", "b", seat="B2")] == [201, 201]
+
+
+def test_on_failure_remembers_a_refusal_but_not_a_bug(seats):
+    accounts = seats.app.client.get_default_database().accounts
+    errors = [KeyError("a bug"), PermissionError("the seat is taken")]
+
+    def refuse(failure):
+        if isinstance(failure.exception, PermissionError):
+            return seats.Outcome(booked=False)
+        raise failure.exception
+
+    @seats.app.once(key="key", on_failure=refuse)
+    def charge(key) -> seats.Outcome:
+        accounts.insert_one({"_id": key})
+        raise errors.pop(0)
+
+    with pytest.raises(KeyError):
+        charge("1")
+    assert [charge("1").booked, charge("1").booked] == [False, False]
+    assert accounts.count_documents({}) == 0

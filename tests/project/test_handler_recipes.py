@@ -230,7 +230,8 @@ def test_only_a_common_write_keeps_two_calls_from_overselling(shop, stored, titl
 
 @pytest.fixture
 def recipe(load):
-    blocks = blocks_in(RULES)
+    example = (ROOT / "examples/existing_application/README.md").read_text(encoding="utf-8")
+    blocks = blocks_in(RULES) | blocks_in(example)
     return lambda name: load(name, blocks[f"{name}.py"])
 
 

@@ -45,6 +45,49 @@ for name in db.list_collection_names():
 """
 
 
+# The program whose report the page quotes, and its tests.
+EXAMPLE = {
+    "shop.py": """\
+from saferetry import App, MongoClient
+
+client = MongoClient("mongodb://localhost:27017/shop?replicaSet=rs0&socketTimeoutMS=10000")
+db = client.get_default_database()
+app = App("shop", client)
+known_customers = set()
+
+
+@app.once(key="request_id")
+def register(request_id, customer):
+    if customer not in known_customers:
+        db.customers.insert_one({"name": customer})
+        known_customers.add(customer)
+    return "welcome"
+
+
+@app.once(key="payment")
+def pay(payment, cents):
+    db.payments.insert_one({"_id": payment, "declined": cents > 10_000})
+    if cents > 10_000:
+        raise ValueError("declined")
+""",
+    "test_shop.py": """\
+from uuid import uuid4
+
+import pytest
+import shop
+
+
+def test_register():
+    assert shop.register(uuid4().hex, "ada") == "welcome"
+
+
+def test_large_payment():
+    with pytest.raises(ValueError, match="declined"):
+        shop.pay(uuid4().hex, 20_000)
+""",
+}
+
+
 def blocks_in(text):
     return {title: source for _, title, source in BLOCK.findall(text)}
 
@@ -89,8 +132,8 @@ def test_each_example_of_the_rules_has_the_documented_result(save, tmp_path):
 
 @pytest.fixture
 def example(save):
-    for name in ("shop.py", "test_shop.py"):
-        save(name, blocks_in(PAGE)[name])
+    for name, source in EXAMPLE.items():
+        save(name, source)
 
 
 @pytest.mark.usefixtures("example")

@@ -1,4 +1,4 @@
-"""The manual's migration turns the markers that `handler` has stored into idempotency records."""
+"""The printed migration turns the markers that `handler` has stored into idempotency records."""
 
 import asyncio
 import datetime as dt
@@ -12,7 +12,7 @@ from saferetry.testing import make_message
 from tests.compatibility.upgrade import releases
 from tests.support.manual import ROOT
 
-PAGE = (ROOT / "docs/upgrading.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "examples/removed_names/README.md").read_text(encoding="utf-8")
 SECTION = PAGE.partition("## Migrate markers")[2]
 LISTING, MIGRATION = map(textwrap.dedent, re.findall(r"```python\n(.*?) *```", SECTION, re.DOTALL))
 CENTURY = 100 * 365 * 86_400  # seconds; the recorded markers must not expire during the test

@@ -1,4 +1,4 @@
-"""The manual's recipe for metrics under Gunicorn, as it is printed."""
+"""The recipe for metrics under Gunicorn, as it is printed."""
 
 import os
 import subprocess
@@ -49,7 +49,7 @@ def post_order(order_id):
 @pytest.fixture(params=["", "--preload"], ids=["default", "preload"])
 def http(request, shop, tmp_path):
     """A client of the recipe's server, to which a view with a handler is added."""
-    blocks = BLOCK.findall((ROOT / "docs/operations.md").read_text(encoding="utf-8"))
+    blocks = BLOCK.findall((ROOT / "examples/prometheus/README.md").read_text(encoding="utf-8"))
     (module,) = [text for _, title, text in blocks if title == "web.py"]
     (script,) = [text for _, _, text in blocks if "gunicorn" in text]
     (tmp_path / "web.py").write_text(module + SERVICE, encoding="utf-8")
