@@ -86,7 +86,11 @@ def print_row(label: str, timings: dict[str, list[Timing]], operations: int) -> 
 
 
 def parse_options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.releases", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.releases",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument("--release", default=releases.LAST, help="a version or a commit")
     parser.add_argument("--only", default="", metavar="PATTERN", help="select rows by their names")
     parser.add_argument("--rounds", type=int, default=15, help="measurements for each row")
