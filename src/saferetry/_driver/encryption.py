@@ -1,4 +1,7 @@
-"""Intercepts a handler's calls of `ClientEncryption`, and can give them another cache of keys."""
+"""Intercepts a handler's calls of `ClientEncryption`, and can give them another cache of keys.
+
+A data key whose creation has been rolled back must not be used, although the driver has cached it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The states of a handler's transaction and the transitions between them. There is no I/O here."""
+"""The states of a handler's transaction and the transitions between them. There is no I/O here.
+
+An abort by the server is not a transition. It marks the statement log for replay, and the attempt
+stays active as long as the replies match.
+"""
 
 from __future__ import annotations
 
@@ -23,16 +27,16 @@ class State(StrEnum):
     DRAINING = auto()  # is sent but never committed, so a handler that swallowed the abort can end
     COMMITTING = auto()  # waits for the outcome
     COMMITTED = auto()  # runs outside the transaction
-    ABORTED = auto()  # is refused
+    ABORTED = auto()  # runs outside the transaction if it is a read, and is otherwise refused
 
 
 class Trigger(StrEnum):
     """What changes the state of a transaction."""
 
-    DOOM = auto()
-    INTERRUPT = auto()
+    DOOM = auto()  # the attempt can be neither committed nor replayed
+    INTERRUPT = auto()  # `AttemptAborted` is raised in a doomed handler, which happens only once
     COMMIT = auto()
-    FINISH = auto()
+    FINISH = auto()  # the commit has succeeded, or there was nothing to commit
     ABORT = auto()
 
 
