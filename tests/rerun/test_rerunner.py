@@ -17,6 +17,9 @@ from saferetry._rerun_plugin.report import summary
 from saferetry.errors import ConfigurationError, TransactionUsageError
 from saferetry.testing import AsyncMockClient, MockClient, deliver_twice, feed_async, make_message
 from tests.rerun.running import done, line_of
+from tests.support.service import whole_batches
+
+__all__ = ["whole_batches"]
 
 line = partial(line_of, __file__)
 
@@ -353,6 +356,27 @@ async def test_a_bad_message_lists_no_write_of_its_neighbours(shop, found):
 
     assert len(await feed_async(shop.app, "orders", b"1", b"2", b"many", b"3")) == 1
     assert_only_reruns(found(), 3)
+
+
+@pytest.mark.usefixtures("whole_batches")
+@pytest.mark.parametrize("retry_on", [(), ConnectionError], ids=["failure", "retried"])
+async def test_an_error_in_a_batchs_rerun_is_not_taken_for_missing_writes(shop, found, retry_on):
+    outcomes = itertools.chain([None] * 3, [ConnectionError], itertools.repeat(None))
+    ask_service = mock.Mock(side_effect=outcomes)
+
+    @shop.app.topic("orders", max_batch_size=10, dead_letters="dead", retry_on=retry_on)
+    @shop.api.function
+    async def on_order(message):
+        ask_service()  # service
+        await done(shop.db.orders.insert_one({}))
+
+    assert await feed_async(shop.app, "orders", b"1", b"2") == []
+    assert ask_service.call_count > 4
+    breaches = found().breaches
+    if retry_on:
+        assert breaches == []
+    else:
+        assert f"{line('service')}: ConnectionError" in breaches[0]
 
 
 @pytest.mark.parametrize("options", [{"max_batch_size": 10}, {"buffer_writes": True}], ids=str)
