@@ -6,7 +6,7 @@ import pytest
 from pymongo.errors import EncryptionError
 
 import saferetry
-from saferetry.testing import deliver_twice, make_message
+from saferetry.testing import deliver_twice, feed_async, make_message
 from tests.support import fail_command
 from tests.support.driving import done
 from tests.support.encryption import ALGORITHM, VAULT, auto_encryption, client_encryption
@@ -103,8 +103,10 @@ async def test_replay_neither_repeats_nor_loses_a_new_key(service, customers):
 
 @pytest.mark.parametrize("buffer_writes", [False, True])
 def test_divided_batch_encrypts_with_the_keys_that_it_commits(
-    shop, whole_batches, buffer_writes, api
+    shop, whole_batches, buffer_writes, api, request
 ):
+    if not buffer_writes:  # or the failing message would be undone alone
+        request.getfixturevalue("replay_disabled")
     create_collections(shop.db)
     app = shop.app(client=saferetry.AsyncMongoClient if api.is_async else saferetry.MongoClient)
     customers = Customers(app.client[shop.db.name])
@@ -124,6 +126,25 @@ def test_divided_batch_encrypts_with_the_keys_that_it_commits(
     shop.consume(app)
     assert seen.count("eve") > 2
     assert decrypted(shop.db) == good
+
+
+async def test_message_that_is_undone_alone_takes_only_its_own_key_with_it(
+    service, customers, whole_batches
+):
+    seen = []
+
+    @service.app.topic("customers", max_batch_size=20, dead_letters="dead")
+    @service.api.function
+    async def handle(message):
+        seen.append(message.value().decode())
+        await customers.store(seen[-1])
+        if seen == ["ann", "bob", "cy"]:
+            raise HandlerError
+
+    assert await feed_async(service.app, "customers", b"ann", b"bob", b"cy", b"ann") == []
+    assert seen == ["ann", "bob", "cy", "cy", "ann"]
+    assert decrypted(service.plain_db) == ["ann", "ann", "bob", "cy"]
+    assert sorted(service.stored("keyAltNames", VAULT)) == [["ann"], ["bob"], ["cy"]]
 
 
 @pytest.mark.parametrize("lookup", LOOKUPS)
