@@ -426,6 +426,18 @@ async def test_duplicates_do_not_interrupt_a_streak_of_failures(ledger):
 
 
 @each_mode
+async def test_replay_makes_no_streak_of_scattered_failures(ledger, service):
+    ledger.define(max_consecutive_failures=2)
+    messages = [payment(each) for each in (None, "a", None, "b")]
+    await ledger.feed(*messages)
+    service.records.database.get_collection(
+        "saferetry_progress", write_concern=service.records.write_concern
+    ).update_one({"next": 4}, {"$set": {"next": 0}})
+    assert [letter.message.offset() for letter in await ledger.feed(*messages)] == [0, 2]
+    assert ledger.rows == ["a", "b"]
+
+
+@each_mode
 async def test_logs_have_no_keys_or_hashes(ledger, service, caplog, monkeypatch):
     monkeypatch.setenv("SAFERETRY_ERROR_DETAILS", "true")
     caplog.set_level(logging.DEBUG, "saferetry")
