@@ -1,5 +1,6 @@
 """Paths in the `same=` of `@app.once` compare a part of an argument."""
 
+import threading
 from dataclasses import dataclass
 from decimal import Decimal
 
@@ -7,7 +8,7 @@ import pytest
 from pydantic import BaseModel
 
 from saferetry import App, header
-from saferetry.errors import ConfigurationError, KeyReusedError
+from saferetry.errors import ConfigurationError, KeyReusedError, TransactionUsageError
 from saferetry.testing import make_message
 from tests.support.driving import done
 
@@ -91,6 +92,47 @@ async def test_repeat_with_the_object_that_the_handler_has_changed_is_recognised
     for each in (payment, payment, Payment(source=Card(number="7"))):
         await done(pay(each))
     assert service.stored() == [450]
+
+
+def discounting(service, error):
+    """Return a handler that changes a compared value, and raises in its first run."""
+
+    @service.once(key="payment.id", same=("payment.cents",), retry_on=TimeoutError)
+    async def pay(payment):
+        payment.cents -= 50
+        await service.insert(payment.cents)
+        if service.runs == 1:
+            raise error
+
+    return pay
+
+
+async def test_failed_call_resets_the_model_that_a_path_leads_into(service):
+    pay, payment = discounting(service, ValueError("declined")), Payment()
+    with pytest.raises(ValueError, match="declined"):
+        await done(pay(payment))
+    await done(pay(payment))
+    assert service.stored() == [450]
+
+
+async def test_rerun_is_refused_if_a_compared_part_cannot_be_reset(service):
+    pay = discounting(service, TimeoutError)
+    with pytest.raises(TransactionUsageError, match="cannot be copied"):
+        await done(pay(Payment(source=threading.Lock())))
+    assert service.stored() == []
+
+
+async def test_service_that_a_path_leads_into_may_change_elsewhere(service):
+    @service.once(key="payment.id", same=("payment.cents",), retry_on=TimeoutError)
+    async def pay(payment):
+        payment.sent_at += 1
+        await service.insert(payment.cents)
+        if service.runs == 1:
+            raise TimeoutError
+
+    payment = Payment(source=threading.Lock())
+    await done(pay(payment))
+    assert (service.stored(), payment.sent_at) == ([500], 2)
 
 
 async def test_resent_message_is_compared_together_with_the_paths(service):
