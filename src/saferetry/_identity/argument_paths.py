@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Mapping
+from typing import Any
 
 from saferetry._base.blame import UnusableValueError
 from saferetry._base.objects import is_cached_property
@@ -94,10 +95,11 @@ def require_parameter(name: str, signature: inspect.Signature, option: str) -> N
     )
 
 
-def _member_of(value: object, name: str) -> object:
+def _member_of(value: Any, name: str) -> object:
     """Return an object's attribute, or a mapping's item, or else that mapping's property."""
     kind: type = type(value)
-    if not is_mere_model_class(kind) and isinstance(value, Mapping):  # the first check is faster
+    # The first two checks are faster, and settle nearly all values.
+    if kind is dict or (not is_mere_model_class(kind) and isinstance(value, Mapping)):
         try:
             return value[name]
         except KeyError:
