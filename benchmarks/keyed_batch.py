@@ -4,6 +4,10 @@ Each variant gets the same messages, of which every tenth is a duplicate, decode
 and adds their units to one total. So little work leaves the inbox's own cost undiluted. There is no
 broker, because polling costs all variants the same: the topic's batches go to the executor that a
 worker uses. Each variant has its own process, and they alternate. The stored total is then checked.
+
+The same inbox runs in two places. In a topic's handler, it is what `key=` replaces, so the ratio is
+the price of that option. On plain PyMongo it stores no offset and cannot replay a statement, so the
+ratio also includes what any topic costs.
 """
 
 from __future__ import annotations
@@ -55,6 +59,9 @@ class Usage(BaseModel):
     text: str
 
 
+RecordOf = Callable[[str, Usage], Document]
+
+
 def number_at(offset: int) -> int:
     """Return the number of a message's event. A duplicate repeats one from half the log ago."""
     if offset % DUPLICATE_INTERVAL != DUPLICATE_INTERVAL - 1:
@@ -89,17 +96,21 @@ def key_in(record_id: str | Document) -> str:
     return record_id if isinstance(record_id, str) else record_id["key"]
 
 
-def inbox_by_hand(record_of: Callable[[str, Usage], Document], uri: str, name: str) -> Process:
-    """Return a function that makes one `find` and one `insert_many`. It stores no offset."""
-    database = pymongo.MongoClient[Any](uri, w="majority")[name]
-    inbox = database.get_collection("inbox", read_concern=ReadConcern("majority"))
-    inbox.create_index("expires", expireAfterSeconds=0)
+class Inbox:
+    """Skips duplicates with one `find` and one `insert_many`, as a user would write it."""
 
-    def process(messages: list[Message]) -> None:
-        events = [Usage.model_validate_json(message.value()) for message in messages]
-        records = [record_of(name, event) for event in events]
+    def __init__(self, database: Database, record_of: RecordOf) -> None:
+        self._database = database
+        self._record_of = record_of
+        self._records = database.get_collection("inbox", read_concern=ReadConcern("majority"))
+        self._records.create_index("expires", expireAfterSeconds=0)
+
+    def screen(self, events: list[Usage]) -> tuple[list[Usage], list[Document]]:
+        """Return the events that are no duplicates, and their records."""
+        app, record_of = self._database.name, self._record_of
+        records = [record_of(app, event) for event in events]
         query = {"_id": {"$in": [record["_id"] for record in records]}}
-        found = inbox.find(query, batch_size=len(records) + 1)
+        found = self._records.find(query, batch_size=len(records) + 1)
         firsts = {key_in(record["_id"]): record for record in found}
         expires = datetime.now(UTC) + timedelta(days=14)
         new_events, new_records = [], []
@@ -111,25 +122,41 @@ def inbox_by_hand(record_of: Callable[[str, Usage], Document], uri: str, name: s
                 new_records.append(record)
             elif first.get("same") != record.get("same"):
                 raise ValueError(f"{event.id} names other work")
+        return new_events, new_records
 
-        def commit(session: ClientSession) -> None:
-            add_units(database, new_events, session)
-            inbox.insert_many(new_records, session=session)
+    def apply(
+        self, events: list[Usage], records: list[Document], session: ClientSession | None = None
+    ) -> None:
+        """Do the work of the new events, and store their records."""
+        add_units(self._database, events, session)
+        self._records.insert_many(records, session=session)
 
-        with database.client.start_session(causal_consistency=False) as session:
-            session.with_transaction(commit)
+
+def plain_loop(record_of: RecordOf, uri: str, name: str) -> Process:
+    """Return a function that uses an inbox on plain PyMongo. It stores no offset."""
+    client = pymongo.MongoClient[Any](uri, w="majority")
+    inbox = Inbox(client[name], record_of)
+
+    def process(messages: list[Message]) -> None:
+        new = inbox.screen([Usage.model_validate_json(message.value()) for message in messages])
+        with client.start_session(causal_consistency=False) as session:
+            session.with_transaction(partial(inbox.apply, *new))
 
     return process
 
 
-def topic(uri: str, name: str, **options: Any) -> Process:
-    """Return a function that processes a batch as a worker does, with these options."""
+def topic(uri: str, name: str, record_of: RecordOf | None = None, **options: Any) -> Process:
+    """Return a function that processes a batch as a worker does, with an inbox or options."""
     client = saferetry.MongoClient[Any](uri, w="majority", socketTimeoutMS=60_000)
     app = saferetry.App(name, client, database=name)
+    inbox = None if record_of is None else Inbox(client[name], record_of)
 
     @app.topic(TOPIC, batch=True, **options)
     def on_usage(events: list[Usage]) -> None:
-        add_units(client[name], events)
+        if inbox is None:
+            add_units(client[name], events)
+        else:
+            inbox.apply(*inbox.screen(events))
 
     registry = registry_of(app)
     [registered] = registry.topics
@@ -147,17 +174,20 @@ def topic(uri: str, name: str, **options: Any) -> Process:
     return process
 
 
-BY_HAND = "an inbox by hand"
-BARE = "an inbox of bare IDs"
+IN_HANDLER = "an inbox in the handler"
+PLAIN = "that inbox on plain PyMongo"
+BARE = "bare IDs on plain PyMongo"
 UNKEYED = "no key (applies duplicates)"
 VARIANTS = {
-    BY_HAND: partial(inbox_by_hand, comparing_record),
-    BARE: partial(inbox_by_hand, bare_record),
+    IN_HANDLER: partial(topic, record_of=comparing_record),
+    PLAIN: partial(plain_loop, comparing_record),
+    BARE: partial(plain_loop, bare_record),
     UNKEYED: topic,
     "key=, same=()": partial(topic, key="events.id", same=()),
     "key=, same= with two paths": partial(
         topic, key="events.id", same=("events.account", "events.units")
     ),
+    "key=, same= with the model": partial(topic, key="events.id", same=("events",)),
 }
 
 
@@ -239,7 +269,7 @@ def measure(uri: str, batch_size: int, round_size: int, rounds: int) -> None:
             wall = statistics.median(each.wall for each in timings[variant]) / round_size
             cpu = statistics.median(each.cpu for each in timings[variant]) / round_size
             print(f"{variant:36}{wall * 1e6:12.1f}{cpu * 1e6:16.1f}{peak:12,.0f}")
-    for reference in (BY_HAND, BARE):
+    for reference in (IN_HANDLER, PLAIN, BARE):
         print_ratios(timings, reference)
 
 
