@@ -171,12 +171,33 @@ async def test_refuse_repeats_refuses_also_after_a_reset(store, name):
         await done(add(orders))
 
 
+def write(kind, statement):
+    return WriteOperation(namespace=Namespace("shop", "orders"), kind=kind, statement=statement)
+
+
+def test_update_is_not_compared_with_each_value_of_a_large_failed_insert(monkeypatch):
+    comparisons = []
+
+    class Token(int):
+        __hash__ = int.__hash__
+
+        def __eq__(self, other):
+            comparisons.append(other)
+            return super().__eq__(other)
+
+    def is_reset_by(sku):
+        statement = {"q": {"sku": sku}, "u": RESET, "multi": True}
+        return additions.may_be_reset_by(write("update", statement))
+
+    skus = [f"s{n}" for n in range(1_000)]
+    additions = Additions([write("insert", {"sku": sku, "n": 1}) for sku in skus])
+    assert all(map(is_reset_by, skus))
+    monkeypatch.setattr("saferetry._retry.guard.resets._token_of", Token)
+    assert not any(map(is_reset_by, [-(2**63), 0, 2**63 - 1]))
+    assert 0 < len(comparisons) < 50
+
+
 def test_large_failed_insert_is_remembered_without_all_its_values():
-    orders = Namespace("shop", "orders")
-
-    def write(kind, statement):
-        return WriteOperation(namespace=orders, kind=kind, statement=statement)
-
     def is_reset_by(query):
         return additions.may_be_reset_by(write("update", {"q": query, "u": RESET, "multi": True}))
 

@@ -8,6 +8,7 @@ loop that retires the old rows and then inserts new ones.
 from __future__ import annotations
 
 from array import array
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from uuid import UUID
@@ -37,6 +38,8 @@ class Additions:
                 self._inserts[write.namespace].add(write.statement)
             elif accumulates(write):
                 self._updates[write.namespace].add(write.statement)
+        for group in (*self._inserts.values(), *self._updates.values()):
+            group.sort_values()
 
     def may_be_reset_by(self, write: WriteOperation) -> bool:
         """Return whether an `update_many` changes one of their fields, unless in other documents.
@@ -70,6 +73,16 @@ class _Group:
             else:
                 self._hashes[name].append(token)
 
+    def sort_values(self) -> None:
+        """Prepare for binary searches, because thousands of updates may follow a failed load."""
+        for name, hashes in self._hashes.items():
+            self._hashes[name] = array("q", sorted(hashes))
+
+    def _has_value(self, name: str, token: int) -> bool:
+        hashes = self._hashes.get(name, ())
+        index = bisect_left(hashes, token)
+        return index < len(hashes) and hashes[index] == token
+
     def may_be_reset_by(self, update: Document) -> bool:
         conditions = dict(_required(update["q"]))
         if not all(self._may_have(name, value) for name, value in conditions.items()):
@@ -83,7 +96,7 @@ class _Group:
     def _may_have(self, name: str, condition: object) -> bool:
         """Return False if a condition demands a plain value that none of the documents has."""
         wanted = _token_of(condition)
-        if wanted is None or wanted in self._hashes.get(name, ()):
+        if wanted is None or self._has_value(name, wanted):
             return True
         if name == "_id":  # an ODM saves one document that way, which is no reset of the others
             return False
