@@ -212,6 +212,24 @@ def test_notes_that_begin_alike_are_not_each_tried_at_every_sentence():
     assert sum(map(len, values._candidates_in(report))) < 5 * len(report)
 
 
+def test_search_for_a_long_uniform_value_is_not_quadratic():
+    class Index(dict):
+        characters = 0
+
+        def get(self, prefix):
+            self.characters += len(prefix)
+            return super().get(prefix)
+
+    def cost_of(blank_scan):
+        values = DecryptedValues()
+        values._lengths = index = Index()
+        values.add(Binary(b"ciphertext"), blank_scan)
+        assert values.ciphertext_shown_by({"scan": blank_scan}) == Binary(b"ciphertext")
+        return index.characters
+
+    assert cost_of(bytes(20_000)) < 6 * cost_of(bytes(5_000))
+
+
 async def test_encrypting_a_result_sends_no_command(service, clinic):
     @service.once()
     async def look_up(key, field):

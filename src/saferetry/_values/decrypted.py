@@ -12,6 +12,7 @@ from saferetry._values.models import leaves_of
 
 _MIN_LENGTH = 4  # characters; a shorter value occurs by chance, as does a `bool`
 _PREFIX_GROWTH = 4  # each prefix in the index is this many times as long as the one before
+_MAX_PREFIX = 256  # characters; in a uniform value, such as zeros, each matches at every position
 _UUID_BYTES = 16
 
 
@@ -36,7 +37,7 @@ class DecryptedValues:
         for text in list(_spellings_of(value)) or _outlines_in(value):
             self._ciphertexts[text] = ciphertext
             size = _MIN_LENGTH
-            while size * _PREFIX_GROWTH <= len(text):
+            while size * _PREFIX_GROWTH <= min(len(text), _MAX_PREFIX):
                 self._lengths.setdefault(text[:size], set())
                 size *= _PREFIX_GROWTH
             self._lengths.setdefault(text[:size], set()).add(len(text))
