@@ -274,6 +274,26 @@ def test_the_slow_callbacks_of_a_shared_transaction_do_not_add_up_to_a_hang(work
     assert committed.count(8) >= 6, "the last batch was too short to outlast the interval"
 
 
+@pytest.mark.slow
+def test_a_shutdown_waits_for_callbacks_that_are_slow_only_in_sum(worker, shop, caplog):
+    invalidated = []
+
+    def invalidate(key):
+        time.sleep(0.4)
+        invalidated.append(key)
+
+    def handle():
+        for key in range(8):
+            saferetry.best_effort_on_commit(invalidate, key)
+
+    worker.connect()
+    worker.handle_with(handle)
+    with shop.running(worker.app, **{**SETTINGS, "shutdown_timeout": PATIENCE}) as run:
+        eventually(lambda: run.done() or len(invalidated) >= 5)
+    assert "cut short" not in caplog.text
+    assert invalidated == list(range(8))
+
+
 # What hangs outside the handler
 
 

@@ -44,7 +44,7 @@ def best_effort_on_commit(
     use `App.after_commit`.
 
     Callbacks run in order, in the handler's thread or task and outside any transaction, before the
-    call returns. An async handler awaits async ones, but not a task or a future that one returns.
+    call returns. An async handler awaits async ones, but not a returned future, such as `gather`'s.
     An exception is logged, and neither stops the others nor fails the call. A nested call or an
     inner transaction that is rolled back drops its own callbacks. A call that records no key runs
     again at a repeat, and so do its callbacks.
