@@ -1,11 +1,13 @@
 """A model's class is examined once, and again when Pydantic has rebuilt it."""
 
+import dataclasses
 from decimal import Decimal
 from unittest import mock
 
 import pydantic
 import pytest
 from pydantic.fields import FieldInfo
+from pydantic_core import PydanticUndefined
 
 from saferetry._identity.canonical import encode
 from saferetry._identity.values import normal_number
@@ -43,6 +45,15 @@ def test_a_rebuild_with_a_further_field_is_noticed(line_class):
     line_class.model_rebuild(force=True)
     assert normal_form(line_class(price=5)) == normal_form({"price": 5})
     assert normal_form(line_class(price=5, quantity=2)) == normal_form({"price": 5, "quantity": 2})
+
+
+@pytest.mark.parametrize("absent", [dataclasses.MISSING, PydanticUndefined])
+def test_a_field_that_holds_the_placeholder_for_no_default_is_left_out(absent):
+    """A deserializer may mark an absent field in this way, and stored fingerprints omit it."""
+    name = ("name", object, dataclasses.field(default=absent))
+    patch_class = dataclasses.make_dataclass("Patch", [("customer", int), name])
+    assert normal_form(patch_class(7, absent)) == normal_form({"customer": 7})
+    assert normal_form(patch_class(7, None)) == normal_form({"customer": 7, "name": None})
 
 
 def test_the_form_of_a_price_can_be_printed():
