@@ -807,6 +807,33 @@ async def test_undecoded_message_is_restored_for_a_rerun(service):
     assert seen == 2 * [("orders", b"key", b"value", [("name", b"1")])]
 
 
+class MessageBefore213:
+    """Like the message of confluent-kafka 2.12, which has no `set_topic`."""
+
+    def __init__(self):
+        self._message = confluent_kafka.Message("orders", 0, 0, b"key", b"value")
+
+    def __getattr__(self, name):
+        if name == "set_topic":
+            raise AttributeError(name)
+        return getattr(self._message, name)
+
+
+async def test_message_of_an_older_confluent_kafka_is_restored_for_a_rerun(service, monkeypatch):
+    seen = []
+
+    @service.once(None, retry_on=HandlerError)
+    async def write(batch):
+        seen.append(batch[0].value())
+        batch[0].set_value({})
+        if len(seen) == 1:
+            raise HandlerError
+
+    monkeypatch.setattr(confluent_kafka.cimpl, "Message", MessageBefore213)
+    await done(write([MessageBefore213()]))
+    assert seen == [b"value", b"value"]
+
+
 async def test_records_of_a_batch_expire_by_the_servers_clock_in_any_time_zone(
     service, monkeypatch, request
 ):
