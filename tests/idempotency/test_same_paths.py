@@ -1,6 +1,7 @@
 """Paths in the `same=` of `@app.once` compare a part of an argument."""
 
 import threading
+from collections import UserDict
 from dataclasses import dataclass
 from decimal import Decimal
 
@@ -133,6 +134,29 @@ async def test_service_that_a_path_leads_into_may_change_elsewhere(service):
     payment = Payment(source=threading.Lock())
     await done(pay(payment))
     assert (service.stored(), payment.sent_at) == ([500], 2)
+
+
+async def test_error_in_reading_an_uncompared_part_does_not_fail_the_call(service):
+    class Cache(UserDict):
+        def __iter__(self):
+            return iter(["evicted by another thread"])
+
+    await done(paying(service, "payment.cents")(Payment(source=Cache())))
+    assert service.runs == 1
+
+
+async def test_object_that_a_path_leads_into_is_not_printed(service):
+    printed = []
+
+    class Row:
+        id, cents = "p1", 500
+
+        def __repr__(self):  # that of an ORM's object may run a query
+            printed.append(self.id)
+            return "Row"
+
+    await done(paying(service, "payment.cents")(Row()))
+    assert (service.runs, printed) == (1, [])
 
 
 async def test_resent_message_is_compared_together_with_the_paths(service):
