@@ -26,8 +26,7 @@ DEFAULT_MARKS = "not (slow or extended or real_time or slice) and (both_runners 
 DEFAULT_WORKERS = 6
 
 _LEFT_OUT = (
-    "Left out: the slow and real-time tests, the suites, most async twins, and all but the first",
-    "case of each test that needs a server.",
+    "Left out: the slow, extended and real-time tests, most async twins, and the suites.",
     "To include them, name a file or folder, as in `pytest tests/retry`.",
     "CONTRIBUTING.md has the commands for the long suites, Apache Kafka and the last release.",
 )

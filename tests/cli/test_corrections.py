@@ -20,6 +20,8 @@ from tests.support import PATIENCE
 
 __all__ = ["async_app", "cli", "fail"]
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(params=["sync", "async"])
 def app(request, shop):

@@ -18,6 +18,8 @@ from tests.support.srv import SrvName
 
 __all__ = ["short_heartbeats"]
 
+pytestmark = pytest.mark.extended
+
 PASSWORD = "to/p s:cret@"
 ENCODED_PASSWORD = "to%2Fp+s%3Acret%40"
 

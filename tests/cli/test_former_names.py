@@ -18,6 +18,8 @@ from tests.support import eventually
 
 __all__ = ["database", "expose"]
 
+pytestmark = pytest.mark.extended
+
 OLD = {"ts": Timestamp(1, 1)}
 
 

@@ -11,6 +11,8 @@ from tests.suites.chaos.stacks import stacks_of
 
 __all__ = ["project"]
 
+pytestmark = pytest.mark.extended
+
 FREEZING_APP = """
     import ctypes, gc, os, pathlib, threading, time
 

@@ -17,6 +17,8 @@ from tests.consumer.dead_letters import open_queue
 
 __all__ = ["async_app", "cli"]
 
+pytestmark = pytest.mark.extended
+
 
 class Incident:
     """Takes the steps of a worker and an operator one by one, for the message at offset 0."""

@@ -23,6 +23,8 @@ from tests.support.profiler import BALLAST, PAST, excess, profiled
 
 __all__ = ["app", "expose", "project"]
 
+pytestmark = pytest.mark.extended
+
 SERVICE = """
     import os, signal
 

@@ -20,6 +20,8 @@ from tests.support import PATIENCE, eventually
 
 __all__ = ["async_app", "cli"]
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def app(shop):

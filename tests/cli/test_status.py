@@ -25,6 +25,8 @@ from tests.support import eventually, fail_command
 
 __all__ = ["app", "async_client", "database", "expose"]
 
+pytestmark = pytest.mark.extended
+
 
 def test_offsets_and_lag_are_shown_while_no_consumer_runs(open_shop, expose):
     shop = open_shop(partitions=2)

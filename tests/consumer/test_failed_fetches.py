@@ -16,6 +16,8 @@ from tests.support.group import numbers
 
 __all__ = ["mock_shop"]
 
+pytestmark = pytest.mark.extended
+
 MODULE = "saferetry._consumer.polling.failed_fetches"
 UNLISTED, LISTED = KafkaError.UNKNOWN, KafkaError.REQUEST_TIMED_OUT
 QUICK_FETCHES = {"fetch.wait.max.ms": 10, "fetch.error.backoff.ms": 10}

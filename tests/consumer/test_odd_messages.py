@@ -22,6 +22,8 @@ import pytest
 from tests.consumer.warm_worker import WARM_UP, is_refused
 from tests.support.raw_records import Record, produce_records
 
+pytestmark = pytest.mark.extended
+
 ORDINARY = [Record(b"%d" % number, b"key", [(b"trace", b"1")]) for number in range(WARM_UP)]
 LATIN_1 = [(b"trace", b"1"), ("größe".encode("latin-1"), b"2")]
 ODD_VALUES = [

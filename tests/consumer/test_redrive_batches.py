@@ -27,6 +27,8 @@ from tests.support import PATIENCE, random_name
 from tests.support.commands import CommandLog
 from tests.support.failpoints import fail_command
 
+pytestmark = pytest.mark.extended
+
 MODES = {
     "one at a time": {"max_batch_size": 8},
     "buffered": {"max_batch_size": 8, "buffer_writes": True},

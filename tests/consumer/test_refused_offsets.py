@@ -25,7 +25,7 @@ from tests.support.shop import Shop
 
 __all__ = ["expose", "present_as"]
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 
 class Operator:

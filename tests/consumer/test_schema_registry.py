@@ -58,6 +58,8 @@ from tests.consumer.registry import (
 
 __all__ = ["registry"]
 
+pytestmark = pytest.mark.extended
+
 CONTEXT = SerializationContext("orders", MessageField.VALUE)
 FIELDS = [{"name": "key", "type": "string"}, {"name": "value", "type": "string"}]
 AVRO = json.dumps({"type": "record", "name": "Pair", "fields": FIELDS})

@@ -23,6 +23,8 @@ from tests.support.driving import Api, done
 from tests.support.process import Process
 from tests.support.shop import FAST_JOIN_SETTINGS
 
+pytestmark = pytest.mark.extended
+
 SKIPPING = "skipping the messages that your own loop has already applied with add"
 COUNT = 12
 EVENT_TIME = int(1000 * dt.datetime.now(dt.UTC).timestamp())  # recent, so that retention keeps it

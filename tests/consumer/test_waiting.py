@@ -18,6 +18,8 @@ from tests.support.group import TIMEOUT, numbers, use_consumer
 
 __all__ = ["impatient", "pauses"]
 
+pytestmark = pytest.mark.extended
+
 
 LOCK_TIMEOUT = 24
 

@@ -10,6 +10,8 @@ from pymongo.errors import NetworkTimeout
 from tests.support import LabError, Mongod, eventually
 from tests.support.timeouts import short_socket_timeout
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.server
 def test_startup_failure_includes_the_server_log():

@@ -11,6 +11,8 @@ from pymongo.errors import AutoReconnect, NetworkTimeout
 from tests.support import PATIENCE, CommandLog, Fault, Mongod, Proxy, eventually
 from tests.support.timeouts import short_socket_timeout
 
+pytestmark = pytest.mark.extended
+
 
 def connect(proxy, log=None, **options):
     return MongoClient(proxy.uri(), event_listeners=[log] if log else [], **options)

@@ -29,7 +29,7 @@ from saferetry._retry.guard import write_comparison
 from saferetry.errors import RetryRefusedError
 from tests.support.driving import done
 
-pytestmark = pytest.mark.both_runners
+pytestmark = [pytest.mark.extended, pytest.mark.both_runners]
 
 
 class Rows:

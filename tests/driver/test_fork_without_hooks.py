@@ -5,7 +5,11 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from tests.driver import fork_cases
+
+pytestmark = pytest.mark.extended
 
 
 def test_child_forgets_its_parents_state_and_keeps_its_own(mongod, pytestconfig):

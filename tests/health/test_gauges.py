@@ -18,6 +18,8 @@ from tests.cli.status_reports import add_handler, paste, produce, status
 from tests.support import PATIENCE, eventually, fail_command
 from tests.support.profiler import BALLAST, PAST, excess, profiled
 
+pytestmark = pytest.mark.extended
+
 
 def letters(gauge, shop):
     return [gauge("dead_letters", topic=shop.name, state=each) for each in ("waiting", "lost")]

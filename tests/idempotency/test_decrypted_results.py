@@ -16,7 +16,7 @@ from saferetry._values.decrypted import DecryptedValues
 from tests.support.driving import done
 from tests.support.encryption import VAULT, auto_encryption, client_encryption
 
-pytestmark = pytest.mark.both_runners
+pytestmark = [pytest.mark.extended, pytest.mark.both_runners]
 
 SSN = "078-05-1120"
 BORN = dt.datetime.fromisoformat("1985-03-02T08:30")

@@ -20,6 +20,8 @@ from tests.support.manual import BLOCK, ROOT
 from tests.support.mongod import Mongod
 from tests.support.service import sync_only
 
+pytestmark = pytest.mark.extended
+
 
 def message(offset):
     return make_message("book", offset=offset, timestamp=1)

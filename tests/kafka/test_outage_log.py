@@ -3,11 +3,15 @@
 import logging
 import re
 
+import pytest
+
 from saferetry._kafka.logs import librdkafka_log
 from tests.cli.project import project
 from tests.outbox.publisher import Publisher
 
 __all__ = ["project"]
+
+pytestmark = pytest.mark.extended
 
 
 def test_failed_connections_are_not_logged_one_by_one(open_shop, own_kafka, mongod, project):

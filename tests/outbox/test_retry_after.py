@@ -10,6 +10,8 @@ from saferetry._base import clock
 from saferetry._outbox.calls.instructions import instruction_in, seconds_to_wait
 from saferetry.errors import ParkCall, PostponeCall
 
+pytestmark = pytest.mark.extended
+
 NOW = dt.datetime(2027, 1, 5, 12, tzinfo=dt.UTC)
 
 

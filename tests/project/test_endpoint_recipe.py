@@ -25,6 +25,8 @@ from tests.support.manual import BLOCK, ROOT
 from tests.support.process import Process
 from tests.support.topic_reader import read_to_end
 
+pytestmark = pytest.mark.extended
+
 PAGE = (ROOT / "docs/endpoint.md").read_text(encoding="utf-8")
 BLOCKS = {title: text for _, title, text in BLOCK.findall(PAGE)}
 CONFIRMATION = "    confirm(user, booking.seat)\n"

@@ -20,6 +20,8 @@ from saferetry.errors import RetryRefusedError
 from tests.retry.loops import DAY, START, now, reports_in
 from tests.support.driving import done
 
+pytestmark = pytest.mark.extended
+
 CASES = 120
 DOCUMENT = {
     "n": 2,

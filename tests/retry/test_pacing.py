@@ -26,6 +26,8 @@ from tests.support.service import async_only, service
 
 __all__ = ["crowd", "service"]
 
+pytestmark = pytest.mark.extended
+
 INCREMENT = {"$inc": {"n": 1}}
 LONG_MS = 600_000
 PATIENCE_MS = int(1000 * PATIENCE)

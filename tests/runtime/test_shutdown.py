@@ -23,7 +23,7 @@ from tests.support.sessions import open_transactions
 from tests.support.shop import consumer_settings
 from tests.support.topic_reader import read_to_end
 
-pytestmark = pytest.mark.both_runners
+pytestmark = [pytest.mark.extended, pytest.mark.both_runners]
 
 NOT_WRITABLE_PRIMARY = 10107
 NEVER = 3_600  # a timeout in seconds that no test reaches

@@ -18,7 +18,7 @@ def mark_extended(items: list[pytest.Item]) -> None:
     seen: set[object] = set()
     for item in items:
         markers = {marker.name for marker in item.iter_markers()}
-        if _SUITES in item.path.parents[1:]:  # in a folder of its own
+        if item.path.is_relative_to(_SUITES):
             item.add_marker("extended")
         elif "server" in markers and not markers & {"slow", "real_time", "slice"}:
             function = (item.parent, getattr(item, "originalname", item), "async_twin" in markers)

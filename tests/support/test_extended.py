@@ -33,6 +33,5 @@ def test_a_test_without_a_server_keeps_all_its_cases():
     assert left_out("tests/retry/test_errors.py", "", "") == []
 
 
-def test_a_suite_with_a_folder_is_left_out():
+def test_a_suite_is_left_out():
     assert left_out("tests/suites/sharded/test_gaps.py", "server") == [0]
-    assert left_out("tests/suites/test_queries.py", "server") == []

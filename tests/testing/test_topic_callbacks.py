@@ -24,7 +24,7 @@ KEYED = {
 }
 MODES = UNKEYED | KEYED
 
-pytestmark = pytest.mark.usefixtures("whole_batches")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("whole_batches")]
 each_mode = pytest.mark.parametrize("mode", MODES)
 
 

@@ -12,6 +12,8 @@ from tests.support.handler_process import call_in_child_process
 from tests.support.handlers import COMMANDS_PER_CALL, counting_handler
 from tests.support.service import Service
 
+pytestmark = pytest.mark.extended
+
 
 def kill_during_call(service: Service, proxy: Proxy, processes: Any, last: int) -> None:
     """Make a call in a child process, and kill it at the reply to command number `last`."""

@@ -24,7 +24,7 @@ from tests.support.queues import INCREMENT, counting, increment, locked_elsewher
 
 __all__ = ["totals"]
 
-pytestmark = pytest.mark.usefixtures("totals")
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("totals")]
 
 TOPIC = "sales"
 TOPIC_MODES = {

@@ -12,7 +12,7 @@ from tests.support.driving import done
 from tests.support.encryption import ALGORITHM, VAULT, auto_encryption, client_encryption
 from tests.support.handlers import HandlerError
 
-pytestmark = pytest.mark.both_runners
+pytestmark = [pytest.mark.extended, pytest.mark.both_runners]
 
 LOOKUPS = ["get_key_by_alt_name", "find_one", "count_documents", "get_keys"]
 

@@ -20,7 +20,7 @@ from tests.support import PATIENCE, Mongod, eventually, fail_command, random_nam
 from tests.support.driving import done
 from tests.support.service import async_only, sync_only
 
-pytestmark = pytest.mark.both_runners
+pytestmark = [pytest.mark.extended, pytest.mark.both_runners]
 
 REMEDY = r"saferetry\.outside_transaction\(\)"
 INCREMENT = ({"_id": 1}, {"$inc": {"n": 1}})

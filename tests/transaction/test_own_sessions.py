@@ -16,7 +16,7 @@ from tests.support.driving import done
 from tests.support.service import async_only, sync_only
 from tests.support.sessions import entered, own_transaction
 
-pytestmark = pytest.mark.both_runners
+pytestmark = [pytest.mark.extended, pytest.mark.both_runners]
 
 
 async def insert(service, _id, session):

@@ -28,6 +28,8 @@ from tests.support.handlers import HandlerError
 from tests.support.service import Service, sync_only
 from tests.support.sessions import open_transactions
 
+pytestmark = pytest.mark.extended
+
 INCREMENT = {"$inc": {"n": 1}}
 
 

@@ -13,7 +13,7 @@ from tests.support.clock import shorten_backoff
 from tests.support.driving import done
 from tests.support.srv import SrvName
 
-pytestmark = pytest.mark.both_runners
+pytestmark = [pytest.mark.extended, pytest.mark.both_runners]
 
 
 def unacknowledged(db):

@@ -18,6 +18,8 @@ from tests.support import random_name
 from tests.support.driving import done
 from tests.support.handlers import HandlerError
 
+pytestmark = pytest.mark.extended
+
 SIZES = pytest.mark.parametrize("content", [SMALL, LARGE], ids=["in memory", "on disk"])
 
 

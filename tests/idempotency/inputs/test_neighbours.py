@@ -30,6 +30,8 @@ from tests.idempotency.inputs.sources import FLASK_APP, SMALL, AsyncFile, Downlo
 from tests.support import random_name
 from tests.support.clock import stopped_clock
 
+pytestmark = pytest.mark.extended
+
 
 class BusyError(Exception):
     pass

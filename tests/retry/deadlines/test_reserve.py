@@ -20,6 +20,8 @@ from saferetry.kafka import PollBudget
 from tests.support.driving import done
 from tests.support.handlers import HandlerError
 
+pytestmark = pytest.mark.extended
+
 INTERVAL = 300  # seconds, as are the next four
 USABLE = 270
 ELECTION = 12
