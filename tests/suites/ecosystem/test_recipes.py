@@ -30,7 +30,7 @@ from saferetry import App
 from saferetry.errors import ConfigurationError, TransactionUsageError
 from saferetry.testing import drain
 from tests.suites.ecosystem.conftest import Shop
-from tests.support import eventually, failpoint, random_name
+from tests.support import eventually, failpoint, faults, random_name
 from tests.support.broker import Broker
 from tests.support.driving import done
 from tests.support.manual import BLOCK, ROOT
@@ -198,6 +198,7 @@ def test_rabbitmq_queue_has_no_delivery_limit(monkeypatch, tmp_path: Path) -> No
     runpy.run_path(str(tmp_path / "rabbit_shop.py"), run_name="__main__")["client"].close()
     channel = pika.BlockingConnection().__enter__().channel()
     assert channel.queue_declare.call_args.kwargs["arguments"]["x-delivery-limit"] == -1
+    faults.allow_unfired()  # nothing commits
 
 
 @pytest.mark.parametrize("message_id", [None, ""])
@@ -221,6 +222,7 @@ def test_rabbitmq_message_without_an_id_is_not_acknowledged(
                 recipe.on_message(channel, mock.Mock(), mock.Mock(message_id=message_id), b"book")
     channel.basic_ack.assert_not_called()
     assert shop.orders("item") == []
+    faults.allow_unfired()  # nothing commits
 
 
 def test_change_stream(shop: Shop) -> None:
@@ -406,6 +408,7 @@ def test_mongodb_as_a_broker_forgets_a_task_before_its_acknowledgement(shop: Sho
         message = queue.get(timeout=60)
         assert shop.db.messages.count_documents({}) == 0
         message.ack()
+    faults.allow_unfired()  # nothing commits
 
 
 @pytest.mark.usefixtures("fresh_celery", "closing_clients")

@@ -37,7 +37,10 @@ class Runs:
         self._proxy = proxy
         self._database = database
         self._runs: list[Run] = []
-        proxy.follow(self._fault_for)
+
+    def inject_faults(self) -> None:
+        """Let the proxy follow the runs' faults. The test then fails unless one of them fires."""
+        self._proxy.follow(self._fault_for)
 
     def new(self, seed: str, *, is_plain: bool, is_disturbed: bool = False) -> Run:
         """Return a run. saferetry gives up when PyMongo does, as after a long outage."""
@@ -78,6 +81,8 @@ async def test_correct_program_matches_plain_pymongo(runs, program, is_disturbed
         assert runs.stored(ours) == runs.stored(plain) != [], f"example {example}"
         assert bool(ours.losses) == is_disturbed
 
+    if is_disturbed:
+        runs.inject_faults()
     await runs.for_all(check)
 
 
@@ -98,6 +103,7 @@ async def test_retry_that_plain_pymongo_applies_twice_is_refused(runs, program):
             await ours.as_request(partial(ours.step, write))
         assert runs.stored(ours) == once, f"example {example}"
 
+    runs.inject_faults()
     await runs.for_all(check)
 
 
@@ -122,6 +128,8 @@ async def test_failure_adds_no_work_for_each_value_of_later_batches(runs, failur
             sys.setprofile(previous)
         return events.count("call")
 
+    if failure == "lost reply":
+        runs.inject_faults()
     plain, ours = (runs.new("embeddings", is_plain=is_plain) for is_plain in (True, False))
     assert await calls_after_failure(ours) < 2 * await calls_after_failure(plain)
 
@@ -148,6 +156,8 @@ async def test_consumer_without_a_transaction_stores_what_a_plain_loop_does(api,
     def distinct(run: Run) -> list[object]:
         return sorted({each.partition("deliveries")[0] for each in runs.stored(run)})
 
+    if failure == "lost reply":
+        runs.inject_faults()
     plain, ours = (runs.new("consumer", is_plain=is_plain) for is_plain in (True, False))
     failed = []
     for message in messages:
