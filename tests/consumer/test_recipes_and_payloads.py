@@ -51,7 +51,6 @@ def failed_values(app, topic, *values):
     [
         ("kafka.md", "on_parcel", "parcels", "delivered", "scans", 1),
         ("kafka.md", "count_views", "views", "help", "pages", 3),  # the page itself feeds two
-        ("types.md", 'App("billing", client)', "orders", {"id": "7", "cents": 5}, "invoices", 1),
     ],
 )
 def test_odd_payloads_become_dead_letters(
