@@ -53,7 +53,7 @@ class Traffic:
         topic: str,
         partitions: int,
         progress: Callable[[], Counter[int]],
-        value_at: ValueAt,
+        value_at: ValueAt = offset_as_text,
     ) -> None:
         self.quota = 0
         self.produced = Counter(dict.fromkeys(range(partitions), 0))
