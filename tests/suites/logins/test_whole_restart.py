@@ -80,10 +80,15 @@ class Worker:
     def wait_until_relayed(self):
         """Wait until the messages that exist now have left the outbox, or the worker has ended."""
         goal = self._shop.produced[0]
-        eventually(lambda: self._run.done() or self._shop.stored_offsets.get(0, 0) >= goal)
+        self._wait_for_backlog(lambda: goal - self._shop.stored_offsets.get(0, 0))
         outbox = self._shop.db.saferetry_outbox
         waiting = {"_id": {"$in": outbox.distinct("_id")}}
-        eventually(lambda: self._run.done() or not outbox.find_one(waiting))
+        self._wait_for_backlog(lambda: outbox.count_documents(waiting))
+
+    def _wait_for_backlog(self, remaining):
+        """Fail only if it stops shrinking, because its size depends on how long a restart takes."""
+        while (before := remaining()) > 0 and not self._run.done():
+            eventually(lambda: self._run.done() or remaining() < before, interval=0.2)
 
     def problems(self):
         if self._has_ended_unasked or self._run.exception():
