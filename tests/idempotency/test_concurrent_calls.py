@@ -126,6 +126,7 @@ async def test_failed_record_lookup_after_a_slow_statement_does_not_fail_the_cal
     assert (service.runs, service.stored("n", "totals")) == (2, [2])
 
 
+@pytest.mark.deadline_may_pass_first
 @pytest.mark.parametrize("is_early", [True, False])
 async def test_handler_error_is_not_raised_unless_the_record_could_be_checked(service, is_early):
     """A concurrent call may have committed: a successful payment must not be reported as failed."""

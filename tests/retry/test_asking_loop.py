@@ -52,6 +52,7 @@ async def test_stalled_replication_doubles_no_increment(api):
         await api.close()  # while it can still reach the servers
 
 
+@pytest.mark.deadline_may_pass_first
 async def test_loop_rides_out_an_outage_that_began_before_its_call(store):
     store.proxy.arm(mode="refuse_new")
     orders = store.orders(serverSelectionTimeoutMS=50)

@@ -37,6 +37,7 @@ from saferetry._retry.loop import RetryLoop
 from saferetry.errors import RetryRefusedError
 from tests.support import PATIENCE, Fault
 from tests.support.driving import done
+from tests.support.faults import allow_unfired
 from tests.support.service import async_only
 from tests.support.sessions import entered
 from tests.support.store import Store, retry_in_caller
@@ -512,6 +513,7 @@ async def test_bulk_whose_first_operation_is_invalid_gets_its_own_error_again(
     assert errors in (["BulkWriteError"] * 2, ["InvalidDocument"] * 2)
 
 
+@pytest.mark.deadline_may_pass_first
 async def test_bulk_that_never_got_a_connection_is_sent_again(store: Store) -> None:
     store.proxy.arm(mode="refuse_hello")
     orders = store.orders(serverSelectionTimeoutMS=400)
@@ -527,6 +529,7 @@ async def test_refusal_does_not_wait_for_the_end_of_an_outage(store: Store) -> N
     orders = store.orders(serverSelectionTimeoutMS=400)
     await assert_refused(store, lambda: orders.bulk_write(increments()))
     store.proxy.recover()
+    allow_unfired()  # the call ends before it needs a server
 
 
 async def test_bulk_that_was_interrupted_while_awaiting_its_reply_is_refused(store: Store) -> None:

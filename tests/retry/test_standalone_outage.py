@@ -32,6 +32,7 @@ def store(api, proxy, standalone, monkeypatch):
         yield Store(api, proxy(target_port=standalone.port), admin)
 
 
+@pytest.mark.deadline_may_pass_first
 async def test_write_outlasts_the_outage(store, request, kind):
     write, expected = WRITES[kind]
     store.proxy.arm(mode="refuse_new")
@@ -50,6 +51,7 @@ async def test_write_outlasts_a_connection_that_is_closed_during_its_handshake(s
     assert store.values() == expected
 
 
+@pytest.mark.deadline_may_pass_first
 async def test_write_that_was_received_after_the_outage_is_not_resent(store, request, kind):
     def come_back(_event):
         stop_listening()

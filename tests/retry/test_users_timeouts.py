@@ -136,6 +136,7 @@ async def test_selection_timeout_ends_the_retries_of_a_read(store, driven_clock,
     assert sum(driven_clock.waits) == 5
 
 
+@pytest.mark.deadline_may_pass_first
 async def test_selection_timeout_ends_a_write_that_was_not_sent(store, caplog):
     caplog.set_level("INFO", "saferetry")
     store.proxy.arm(mode="refuse_new")

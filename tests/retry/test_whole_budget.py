@@ -89,6 +89,7 @@ async def test_handlers_lookup_outlasts_a_briefly_rejected_login_under_a_timeout
     assert service.stored() == ["first", "second"]
 
 
+@pytest.mark.deadline_may_pass_first
 async def test_call_that_begins_in_an_outage_outlasts_the_default_wait_for_a_server(
     store, monkeypatch, request
 ):

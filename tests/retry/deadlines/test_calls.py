@@ -39,6 +39,7 @@ def never(service):
     assert not failures
 
 
+@pytest.mark.deadline_may_pass_first
 @pytest.mark.parametrize("kind", [*FAULTS, "silence"])
 async def test_call_ends_at_the_deadline_and_can_be_repeated(service, never, kind):
     service.connect(socketTimeoutMS=0)
@@ -57,6 +58,7 @@ async def test_call_ends_at_the_deadline_and_can_be_repeated(service, never, kin
     assert service.stored("key") == ["first", "k"]
 
 
+@pytest.mark.deadline_may_pass_first
 @pytest.mark.parametrize("source", ["timeout", "settings"])
 async def test_deadline_covers_server_selection(service, monkeypatch, source):
     if source == "settings":
@@ -72,6 +74,7 @@ async def test_deadline_covers_server_selection(service, monkeypatch, source):
         await done(handle("k"))
 
 
+@pytest.mark.deadline_may_pass_first
 @pytest.mark.parametrize("then", ["raises", "returns", "writes", "has a longer timeout"])
 async def test_unconfirmed_outcome_is_neither_success_nor_failure(service, never, then):
     service.connect(socketTimeoutMS=0, handler_retry_ms=1_000)
@@ -127,6 +130,7 @@ async def test_retry_on_ends_at_the_deadline_without_on_failure(service, never, 
     assert time.monotonic() - started < TOO_LONG
 
 
+@pytest.mark.deadline_may_pass_first
 @pytest.mark.parametrize("cause", ["conflicts", "retry_on"])
 async def test_nested_timeout_ends_the_enclosing_call_even_if_caught(service, never, cause):
     @service.once(retry_on=HandlerError, on_failure=never, timeout=SHORT)
@@ -179,6 +183,7 @@ async def test_task_that_outlives_the_call_has_no_deadline(service):
     assert service.stored() == ["later"]
 
 
+@pytest.mark.deadline_may_pass_first
 @sync_only
 async def test_conflicts_extend_the_retry_budget_only_to_the_contention_limit(
     service, driven_clock, monkeypatch

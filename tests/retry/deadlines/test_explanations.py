@@ -28,6 +28,7 @@ def assert_names(error: BaseException, source: str) -> None:
     assert "socket" not in message.lower()
 
 
+@pytest.mark.deadline_may_pass_first
 @pytest.mark.parametrize("source", REMEDIES)
 async def test_error_names_the_deadline_that_has_passed(service, monkeypatch, source):
     @service.once(timeout=SHORT if "timeout" in source else 60)
@@ -51,6 +52,7 @@ async def test_error_names_the_deadline_that_has_passed(service, monkeypatch, so
     assert_names(caught.value, source)
 
 
+@pytest.mark.deadline_may_pass_first
 @pytest.mark.parametrize("is_decorated", [False, True])
 @pytest.mark.parametrize("form", ["read", "write", "bulk", "client bulk", "silence", "no server"])
 async def test_each_form_of_error_names_the_deadline(service, monkeypatch, form, is_decorated):

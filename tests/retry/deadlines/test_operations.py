@@ -13,6 +13,7 @@ from tests.support.driving import done
 pytestmark = pytest.mark.both_runners
 
 
+@pytest.mark.deadline_may_pass_first
 @pytest.mark.parametrize("kind", ["closed connections", "silence"])
 @pytest.mark.parametrize("source", ["PollBudget", "settings"])
 async def test_operation_ends_within_its_poll(service, monkeypatch, source, kind):
@@ -28,6 +29,7 @@ async def test_operation_ends_within_its_poll(service, monkeypatch, source, kind
     budget.stop()
 
 
+@pytest.mark.deadline_may_pass_first
 async def test_deadline_shortens_the_clients_timeout(service):
     service.connect(timeoutMS=30_000)
     await service.insert(1)
@@ -35,6 +37,7 @@ async def test_deadline_shortens_the_clients_timeout(service):
         await service.insert(2)
 
 
+@pytest.mark.deadline_may_pass_first
 @pytest.mark.parametrize("source", ["Budget", "settings"])
 async def test_deadline_ends_the_applications_with_transaction(service, monkeypatch, source):
     async def insert(session) -> None:
@@ -50,6 +53,7 @@ async def test_deadline_ends_the_applications_with_transaction(service, monkeypa
     await done(session.end_session())
 
 
+@pytest.mark.deadline_may_pass_first
 async def test_settings_limit_the_abort_of_a_transaction_block(service, monkeypatch):
     set_poll_limits(monkeypatch, interval_ms=3_000, records=3)
     service.connect(socketTimeoutMS=15_000)
@@ -75,6 +79,7 @@ async def test_settings_limit_the_abort_of_a_transaction_block(service, monkeypa
     assert not session.in_transaction
 
 
+@pytest.mark.deadline_may_pass_first
 async def test_settings_limit_whatever_is_not_exempt(service, monkeypatch):
     set_poll_limits(monkeypatch, interval_ms=600, records=1000)
     service.connect(socketTimeoutMS=15_000)

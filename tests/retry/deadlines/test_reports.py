@@ -8,6 +8,7 @@ from pymongo.errors import ServerSelectionTimeoutError
 
 from tests.support import fail_command
 from tests.support.driving import done
+from tests.support.faults import allow_unfired
 
 RETRYABLE = {"errorCode": 9001, "errorLabels": ["RetryableWriteError"]}
 
@@ -61,6 +62,7 @@ async def test_operation_outside_a_handler_logs_its_namespace(store, caplog):
     assert [expected in message for message in caplog.messages] == [True, True]
 
 
+@pytest.mark.deadline_may_pass_first
 @pytest.mark.parametrize("is_decorated", [False, True])
 async def test_warning_comes_during_server_selection(service, caplog, monkeypatch, is_decorated):
     def end_outage(record) -> bool:
@@ -82,6 +84,7 @@ async def test_warning_comes_during_server_selection(service, caplog, monkeypatc
     assert (service.app.name if is_decorated else f"{service.db.name}.c") in warning
 
 
+@pytest.mark.deadline_may_pass_first
 async def test_server_selection_still_ends_with_its_configured_timeout(service, monkeypatch):
     monkeypatch.setattr("saferetry._driver.hooks._SLICE", 0.1)
     service.proxy.arm(mode="silent")
@@ -109,3 +112,4 @@ async def test_selection_that_fails_at_once_is_not_repeated(service, monkeypatch
     monkeypatch.undo()
     service.proxy.recover()
     assert len(selections) == 1
+    allow_unfired()  # the call ends before it needs a server

@@ -167,6 +167,7 @@ async def test_callers_retries_of_a_bulk_write_share_one_interval(
     assert service.log.sends("insert") == 1
 
 
+@pytest.mark.deadline_may_pass_first
 async def test_failing_bulk_writes_of_single_messages_share_one_interval(
     service, monkeypatch, driven_clock
 ):
