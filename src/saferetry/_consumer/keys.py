@@ -37,14 +37,10 @@ _MAX_KEY_LENGTH = 1000  # characters; the keys of a batch go into one query
 
 @dataclass(slots=True)
 class Claim:
-    """A message's idempotency key, and the record that it leaves if it takes effect.
-
-    `is_replay` tells that the key was used at this very position, as it has been after a seek.
-    """
+    """A message's idempotency key, and the record that it leaves if it takes effect."""
 
     key: str
     record: dict[str, Any]
-    is_replay: bool = False
 
 
 class TopicKeys:
