@@ -372,7 +372,7 @@ async def test_record_has_the_documented_fields(ledger, service, given, days):
         "_id": {"app": service.app.name, "handler": "book", "key": "a"},
         "origin": "payments/0/0",
         "payload": bytes.fromhex("96cdc9fcb5052a9eedf7f8331234707a"),
-        "same": {"/cents": bytes.fromhex("aa9c86944e06907c4dbf560d8fc3bb0b")},
+        "same": {"/cents": bytes.fromhex("0604cd3138feed202ef293e062da2f47")},
     }
 
 
@@ -417,12 +417,19 @@ async def test_more_long_keys_than_fit_into_a_query(ledger):
     assert [[each.id for each in call] for call in ledger.calls] == [[used, last], [new]]
 
 
-async def test_duplicates_do_not_interrupt_a_streak_of_failures(ledger):
+async def test_resend_makes_no_streak_of_scattered_failures(ledger):
+    ledger.define(max_consecutive_failures=2)
+    export = [payment(each) for each in (None, "a", None, "b")]
+    assert len(await ledger.feed(*export, *export)) == 4
+    assert ledger.rows == ["a", "b"]
+
+
+async def test_bad_release_stops_although_the_producer_resends(ledger):
     ledger.define(max_consecutive_failures=3)
     await ledger.feed(payment("a"))
     ledger.fail_at(lambda _: True)
     with pytest.raises(SafeRetryError, match="3 messages of 'payments' have failed in a row"):
-        await ledger.feed(*(payment(each) for each in "xayaz"))
+        await ledger.feed(*(payment(each) for each in "axxy"))
 
 
 @each_mode
