@@ -109,7 +109,8 @@ async def test_retry_that_plain_pymongo_applies_twice_is_refused(runs, program):
 
 @pytest.mark.parametrize("failure", ["duplicate", "lost reply"])
 async def test_failure_adds_no_work_for_each_value_of_later_batches(runs, failure):
-    async def calls_after_failure(run: Run) -> int:
+    # Calls elsewhere can be a finalizer's, or those of a handshake that is due just then.
+    async def calls_after_failure(run: Run, package: str) -> int:
         def embeddings() -> list[dict[str, Any]]:
             return [{"vector": [run.random.random() for _ in range(64)]} for _ in range(200)]
 
@@ -121,17 +122,20 @@ async def test_failure_adds_no_work_for_each_value_of_later_batches(runs, failur
         await done(run.rows.find_one())  # reconnects
         batch, events = embeddings(), []
         previous = sys.getprofile()
-        sys.setprofile(lambda _frame, event, _argument: events.append(event))
+        sys.setprofile(
+            lambda frame, event, _argument: events.append((event, frame.f_globals.get("__name__")))
+        )
         try:
             await done(run.rows.insert_many(batch))
         finally:
             sys.setprofile(previous)
-        return events.count("call")
+        return sum(event == "call" and str(name).startswith(package) for event, name in events)
 
     if failure == "lost reply":
         runs.inject_faults()
     plain, ours = (runs.new("embeddings", is_plain=is_plain) for is_plain in (True, False))
-    assert await calls_after_failure(ours) < 2 * await calls_after_failure(plain)
+    own_calls = await calls_after_failure(ours, "saferetry")
+    assert 0 < own_calls < await calls_after_failure(plain, "pymongo")
 
 
 @pytest.mark.parametrize("failure", ["bad message", "lost reply"])
