@@ -87,8 +87,14 @@ def bare_record(_app: str, event: Usage) -> Document:
 
 
 def comparing_record(app: str, event: Usage) -> Document:
-    """Return a record like saferetry's, with its app, its handler and a hash to compare."""
+    """Return a record like saferetry's, with its app, its handler and a hash of two fields."""
     content = hashlib.sha256(f"{event.account}/{event.units}".encode()).digest()
+    return {"_id": {"app": app, "handler": TOPIC, "key": event.id}, "same": content}
+
+
+def model_record(app: str, event: Usage) -> Document:
+    """Return such a record with a hash of the whole model's JSON."""
+    content = hashlib.sha256(event.model_dump_json().encode()).digest()
     return {"_id": {"app": app, "handler": TOPIC, "key": event.id}, "same": content}
 
 
@@ -175,11 +181,13 @@ def topic(uri: str, name: str, record_of: RecordOf | None = None, **options: Any
 
 
 IN_HANDLER = "an inbox in the handler"
+WITH_MODEL = "that inbox, comparing the model"
 PLAIN = "that inbox on plain PyMongo"
 BARE = "bare IDs on plain PyMongo"
 UNKEYED = "no key (applies duplicates)"
 VARIANTS = {
     IN_HANDLER: partial(topic, record_of=comparing_record),
+    WITH_MODEL: partial(topic, record_of=model_record),
     PLAIN: partial(plain_loop, comparing_record),
     BARE: partial(plain_loop, bare_record),
     UNKEYED: topic,
@@ -269,7 +277,7 @@ def measure(uri: str, batch_size: int, round_size: int, rounds: int) -> None:
             wall = statistics.median(each.wall for each in timings[variant]) / round_size
             cpu = statistics.median(each.cpu for each in timings[variant]) / round_size
             print(f"{variant:36}{wall * 1e6:12.1f}{cpu * 1e6:16.1f}{peak:12,.0f}")
-    for reference in (IN_HANDLER, PLAIN, BARE):
+    for reference in (IN_HANDLER, WITH_MODEL, PLAIN):
         print_ratios(timings, reference)
 
 
