@@ -28,6 +28,13 @@ class Order(BaseModel):
     lines: list[Line]
 
 
+class Event(BaseModel):
+    """An order with an ID that can be its idempotency key."""
+
+    id: str
+    order: Order
+
+
 @dataclasses.dataclass
 class LineData:
     sku: str
@@ -69,6 +76,10 @@ def order_dict(lines: int) -> dict[str, Any]:
 
 def order_model(lines: int) -> Order:
     return Order(**order_dict(lines))
+
+
+def event(number: int, order: Order) -> Event:
+    return Event(id=f"event-{number:012}", order=order)
 
 
 def order_dataclass(lines: int) -> OrderData:

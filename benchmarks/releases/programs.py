@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import datetime as dt
 import json
+import logging
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -16,20 +17,26 @@ from contextlib import closing, contextmanager
 from functools import partial
 from itertools import count, islice
 from typing import Any
+from unittest.mock import patch
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, TopicPartition
 from pydantic import BaseModel
 
+import saferetry
 from benchmarks.client import Timing
+from benchmarks.releases import inputs
 from benchmarks.releases.runtimes import Action, Body, Runtime
 from saferetry import App
 
 Round = Callable[[int], Timing]  # makes so many operations
 
 BATCH_SIZE = 500  # the default of `@app.topic`
+_ID_HEADER = "event-id"
 _PRODUCTS = 1_000
 _TIMEOUT = 60.0  # seconds
 _POLL_TIMEOUT = 0.01  # seconds
+# Such a release has no keys for topics, no paths in `same`, no `keep_days` and no callbacks.
+_PREDATES_0_17 = not hasattr(saferetry, "best_effort_on_commit")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -131,6 +138,39 @@ def return_result(setting: Setting, result: object) -> Iterator[Round]:
         yield _round_of(setting.runtime, _by_hand(setting, result))
     else:
         yield _round_of(setting.runtime, _handler(setting, setting.create_app(), result=result))
+
+
+@contextmanager
+def call_with_event(setting: Setting, order: inputs.Order, **options: object) -> Iterator[Round]:
+    """Call a handler that is keyed by its event's ID, with the options from 0.17 on."""
+    if setting.runtime.is_plain:
+        call = _by_hand(setting)
+        yield _round_of(setting.runtime, lambda number: call(inputs.event(number, order).id))
+        return
+    if _PREDATES_0_17:
+        options = {}
+    orders = setting.database.orders
+    function = setting.runtime.function(
+        lambda event: [partial(orders.insert_one, {"_id": event.id})]
+    )
+    handler = setting.create_app().once(key="argument.id", **options)(function)
+    yield _round_of(setting.runtime, lambda number: handler(inputs.event(number, order)))
+
+
+@contextmanager
+def count_on_commit(setting: Setting, callbacks: int) -> Iterator[Round]:
+    """Increment a counter so many times after each commit: in callbacks, or else in the caller."""
+    runtime = setting.runtime
+    increments = [partial(next, count())] * callbacks
+    if runtime.is_plain:
+        call = _by_hand(setting)
+    elif _PREDATES_0_17:
+        call = _handler(setting, setting.create_app())
+    else:
+        effects = [partial(saferetry.best_effort_on_commit, each) for each in increments]
+        call = _handler(setting, setting.create_app(), *effects)
+        increments = []
+    yield _round_of(runtime, runtime.function(lambda number: (partial(call, number), *increments)))
 
 
 @contextmanager
@@ -260,14 +300,86 @@ def consume(
 
 
 @contextmanager
+def consume_events(
+    setting: Setting,
+    order: inputs.Order,
+    *,
+    same: tuple[str, ...] | None = None,
+    key_in_header: bool = False,
+    has_failure: bool = False,
+    batch: bool = False,
+    **options: object,
+) -> Iterator[Round]:
+    """Like `consume`, but each message has its own ID, and the time ends with the last commit.
+
+    Args:
+        setting: where the program runs.
+        order: the content of each event.
+        same: if given, the ID is the topic's key, unless the release has no such keys.
+        key_in_header: whether that key is read from a header instead of the payload.
+        has_failure: whether the handler raises after its insert in the middle of each backlog.
+        batch: whether the handler takes a list.
+        options: further ones for `@app.topic`.
+    """
+    is_plain = setting.runtime.is_plain
+    seen = setting.database.seen
+    numbers = count()
+    has_reached_last, is_done = threading.Event(), threading.Event()
+    failing_id = last_id = None
+
+    def store(received: Any) -> Iterator[Action]:
+        events = received if batch else [received]
+        if batch:
+            yield partial(seen.insert_many, [{"event": each.id} for each in events])
+        else:
+            yield partial(seen.insert_one, {"event": received.id})
+        if events[-1].id == failing_id and not is_plain:
+            raise ValueError("the order is refused")
+        if events[-1].id == last_id:
+            (is_done if is_plain else has_reached_last).set()
+
+    def note_commit(event: saferetry.events.Event) -> None:
+        if event.kind == "done" and has_reached_last.is_set():
+            has_reached_last.clear()
+            is_done.set()
+
+    def one_round(operations: int) -> Timing:
+        nonlocal failing_id, last_id
+        events = [inputs.event(number, order) for number in islice(numbers, operations)]
+        payloads = {each.id: each.model_dump_json().encode() for each in events}
+        failing_id = events[operations // 2 - 1].id if has_failure and operations > 1 else None
+        last_id = events[-1].id
+        start = _now()
+        for event_id, payload in payloads.items():
+            producer.produce(setting.name, payload, headers={_ID_HEADER: event_id})
+        producer.flush()
+        _wait_for(is_done, worker)
+        return _between(start, _now())
+
+    if same is not None and not _PREDATES_0_17:
+        key = saferetry.header(_ID_HEADER) if key_in_header else "argument.id"
+        options.update(key=key, same=same)
+    if has_failure:
+        options["on_failure"] = setting.runtime.function(lambda _failure: ())
+    producer = Producer({"bootstrap.servers": setting.broker, "linger.ms": 1_000})
+    consumer = _plain_loop if is_plain else partial(_topic_handler, **options)
+    stop_listening = saferetry.events.listen(note_commit)
+    without_log = patch.object(logging.getLogger("saferetry"), "disabled", has_failure)
+    with without_log, consumer(setting, inputs.Event, store, batch=batch) as worker:
+        yield one_round
+    stop_listening()
+    producer.close()
+
+
+@contextmanager
 def _topic_handler(
-    setting: Setting, model: type[BaseModel] | None, store: Body, *, batch: bool
+    setting: Setting, model: type[BaseModel] | None, store: Body, *, batch: bool, **options: Any
 ) -> Iterator[Future[None]]:
     app = setting.create_app()
     function = setting.runtime.function(store)
     if model:
         function.__annotations__["argument"] = list[model] if batch else model
-    app.topic(setting.name, batch=batch)(function)
+    app.topic(setting.name, batch=batch, **options)(function)
     worker = setting.runtime.start_worker(app, {"bootstrap.servers": setting.broker})
     try:
         yield worker
