@@ -9,7 +9,9 @@ from uuid import UUID
 
 import pytest
 from bson import Int64, ObjectId
+from freezegun.api import FakeDate
 from pydantic import BaseModel, SecretStr
+from werkzeug.datastructures import MultiDict
 
 from saferetry._identity.comparable import comparable_form
 from saferetry.errors import ConfigurationError
@@ -37,6 +39,13 @@ class Debit:
     cents: int
 
 
+class Moment(dt.datetime):
+    """Like Pendulum's class, it gives no ordinary `timedelta` as a difference."""
+
+    def __sub__(self, other):
+        return object()
+
+
 NOON = dt.datetime(2026, 3, 1, 12, tzinfo=dt.UTC)
 BERLIN = dt.timezone(dt.timedelta(hours=1))
 
@@ -59,21 +68,23 @@ VALUES_BY_FORM = {
     "('enum Colour', 'eur')": [Colour.RED],
     r"'\u20ac\ud800'": ["\N{EURO SIGN}\ud800"],
     "[1, [2]]": [[1, [2]], (1.0, (2,))],
-    "['set', ['1', '2']]": [("set", ["1", "2"])],
-    "('set', ['1', '2'])": [{1, 2}, frozenset({2.0, 1})],
+    "['set', [1, 2]]": [("set", [1, 2])],
+    "('set', [1, 2])": [{1, 2}, frozenset({2.0, 1})],
     "{'a': 1, 'eur': 2}": [{"a": 1, "eur": 2}, OrderedDict(eur=2, a=1), {Currency.EUR: 2, "a": 1}],
-    "{'1': 2}": [{"1": 2}],
-    "('mapping', ['(1, 2)', '(3, 4)'])": [{1: 2, 3: 4}, {3: 4, 1: 2.0}],
+    "{'1': 2}": [{"1": 2}, MultiDict([("1", 2)])],
+    "{'1': [2, 3]}": [MultiDict([("1", 2), ("1", 3)])],
+    "('mapping', [(1, 2), (3, 4)])": [{1: 2, 3: 4}, {3: 4, 1: 2.0}],
     "('model Credit', {'cents': 5})": [Credit(cents=5), Credit(cents=5, note="")],
     "('model Debit', {'cents': 5})": [Debit(5)],
     "('secret', 'pin')": [SecretStr("pin")],
     "('datetime', 1772366400000000)": [NOON, NOON.astimezone(BERLIN), NOON.replace(tzinfo=None)],
-    "('datetime', 1772366400000001)": [NOON.replace(microsecond=1)],
+    "('datetime', 1772366400000001)": [
+        NOON.replace(microsecond=1),
+        Moment(2026, 3, 1, 12, 0, 0, 1),
+    ],
     "('timedelta', [1, 0, 0])": [dt.timedelta(hours=24)],
     "('UUID', 7)": [UUID(int=7)],
-    r"('BSON', b'\x1f\x00\x00\x00\x02same\x00\x10\x00\x00\x00date 2026-03-01\x00\x00')": [
-        NOON.date()
-    ],
+    "('date', 739676)": [NOON.date(), FakeDate(2026, 3, 1)],
     r"{'_id': ('BSON', b'\x17\x00\x00\x00\x07same\x00aaaaaaaaaaaa\x00')}": [
         {"_id": ObjectId(b"a" * 12)}
     ],
@@ -83,6 +94,13 @@ VALUES_BY_FORM = {
 @pytest.mark.parametrize("form", VALUES_BY_FORM)
 def test_equal_values_have_their_frozen_form(form):
     assert {comparable_form(each).decode() for each in VALUES_BY_FORM[form]} == {form}
+
+
+def test_form_of_a_deep_tree_grows_with_its_size():
+    tree = {}
+    for _ in range(20):
+        tree = {1: tree, 2: "leaf"}
+    assert len(comparable_form(tree)) < 2 * len(repr(tree)) + 20 * len("('mapping', )")
 
 
 def test_unknown_class_is_refused():

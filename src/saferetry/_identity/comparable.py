@@ -19,8 +19,16 @@ from uuid import UUID
 
 from bson import Code
 
+from saferetry._base.clock import DATE_TYPES
 from saferetry._identity.canonical import MAX_DEPTH, encode, too_deep
-from saferetry._identity.values import INT64_RANGE, content_of, kind_of_model, normal_number, reduce
+from saferetry._identity.values import (
+    INT64_RANGE,
+    content_of,
+    kind_of_model,
+    normal_number,
+    reduce,
+    repeated_fields,
+)
 from saferetry._values.models import is_mere_model_class
 from saferetry._values.protobuf import without_struct
 
@@ -57,11 +65,9 @@ def _form(value: Any, depth: int) -> object:
     if is_mere_model_class(kind):
         return kind_of_model(value), _mapping_form(content_of(value, normal=True), depth + 1)
     if isinstance(value, dt.datetime):
-        # Like BSON, it takes a time without a zone for UTC.
-        time = value.replace(tzinfo=dt.UTC) if value.utcoffset() is None else value
-        return "datetime", (time - _EPOCH) // _MICROSECOND
+        return "datetime", _microseconds_since_epoch(value)
     if kind is not list and isinstance(value, Mapping):
-        return _mapping_form(without_struct(value), depth + 1)
+        return _mapping_form({**without_struct(value), **repeated_fields(value)}, depth + 1)
     if isinstance(value, (list, tuple)):
         return [_form(each, depth + 1) for each in value]
     return _other_form(value, depth + 1)
@@ -70,6 +76,8 @@ def _form(value: Any, depth: int) -> object:
 def _other_form(value: object, depth: int) -> object:
     if isinstance(value, UUID):
         return "UUID", value.int
+    if isinstance(value, dt.date):
+        return "date", value.toordinal()
     if isinstance(value, Enum):
         form = _form(value.value, depth)
         # An `IntEnum` or `StrEnum` equals its value.
@@ -79,10 +87,17 @@ def _other_form(value: object, depth: int) -> object:
     if isinstance(value, str) and not isinstance(value, Code):
         return str.__str__(value)  # a subclass may print something else
     if isinstance(value, (set, frozenset)):
-        return "set", sorted(ascii(_form(each, depth)) for each in value)
+        return "set", sorted((_form(each, depth) for each in value), key=ascii)
     if reduced := reduce(value, normal=True):
         return reduced.kind, _form(reduced.content, depth)
     return "BSON", encode(_NAME, value, normal=True)
+
+
+def _microseconds_since_epoch(time: dt.datetime) -> int:
+    if time.utcoffset() is None:  # BSON also takes a time without a zone for UTC
+        time = time.replace(tzinfo=dt.UTC)
+    # A subclass, such as Pendulum's, has arithmetic of its own.
+    return DATE_TYPES[0].__sub__(time, _EPOCH) // _MICROSECOND
 
 
 def _number_form(number: float | Decimal) -> object:
@@ -98,7 +113,7 @@ def _mapping_form(mapping: Mapping[Any, Any], depth: int) -> object:
     if not _TEXT.issuperset(map(type, mapping)):
         items = [(_form(key, depth), mapping[key]) for key in mapping]
         if any(type(key) is not str for key, _ in items):
-            return "mapping", sorted(ascii((key, _form(item, depth))) for key, item in items)
+            return "mapping", sorted(((key, _form(item, depth)) for key, item in items), key=ascii)
         mapping = dict(items)
     form = {}
     for key in sorted(mapping):
