@@ -46,6 +46,11 @@ class Moment(dt.datetime):
         return object()
 
 
+class LastValues(dict):
+    def __getitem__(self, key):
+        return super().__getitem__(key)[-1]
+
+
 NOON = dt.datetime(2026, 3, 1, 12, tzinfo=dt.UTC)
 BERLIN = dt.timezone(dt.timedelta(hours=1))
 
@@ -71,7 +76,7 @@ VALUES_BY_FORM = {
     "['set', [1, 2]]": [("set", [1, 2])],
     "('set', [1, 2])": [{1, 2}, frozenset({2.0, 1})],
     "{'a': 1, 'eur': 2}": [{"a": 1, "eur": 2}, OrderedDict(eur=2, a=1), {Currency.EUR: 2, "a": 1}],
-    "{'1': 2}": [{"1": 2}, MultiDict([("1", 2)])],
+    "{'1': 2}": [{"1": 2}, MultiDict([("1", 2)]), LastValues({"1": [1, 2]})],
     "{'1': [2, 3]}": [MultiDict([("1", 2), ("1", 3)])],
     "('mapping', [(1, 2), (3, 4)])": [{1: 2, 3: 4}, {3: 4, 1: 2.0}],
     "('model Credit', {'cents': 5})": [Credit(cents=5), Credit(cents=5, note="")],

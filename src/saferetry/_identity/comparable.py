@@ -67,7 +67,9 @@ def _form(value: Any, depth: int) -> object:
     if isinstance(value, dt.datetime):
         return "datetime", _microseconds_since_epoch(value)
     if kind is not list and isinstance(value, Mapping):
-        return _mapping_form({**without_struct(value), **repeated_fields(value)}, depth + 1)
+        mapping = without_struct(value)
+        items = {key: mapping[key] for key in mapping}  # `**` would bypass a dict subclass's lookup
+        return _mapping_form(items | repeated_fields(value), depth + 1)
     if isinstance(value, (list, tuple)):
         return [_form(each, depth + 1) for each in value]
     return _other_form(value, depth + 1)
