@@ -16,9 +16,10 @@ processes. A worker that exits is replaced so that the run can go on, but the ru
 
 With `--failures`, the handler raises for some messages after it has written, and `on_failure` must
 get exactly those that also fail by themselves. With `--resends`, the producer sends events again,
-to the same and to other partitions, and the topic's key must let each take effect once. With
-`--topology sharded`, the effects, the offsets and the idempotency records are sharded, and step 4
-kills each shard and a mongos. `--short` has one broker, and one fault of each other step.
+to the same and to other partitions, and the topic's key must let each take effect once. A batch can
+then lose a key to a copy, so the deployment may repeat it. With `--topology sharded`, the effects,
+the offsets and the idempotency records are sharded, and step 4 kills each shard and a mongos.
+`--short` has one broker, and one fault of each other step.
 
 During a replica set's faults, `callers` also makes plain calls and calls handlers, and none may
 raise. No error is excused. The manual's limits are avoided instead: there is no `update_many`,
@@ -93,4 +94,4 @@ def run_consumers(
         ]
         report = Harness(kafka, workload, Path(folder), stream.value_at).run(messages, schedule)
         errors = [*report.errors, *workload.wrong_blame()]
-        return replace(report, errors=errors), rollout.report(Path(folder))
+        return replace(report, errors=errors), rollout.report(Path(folder), stream)

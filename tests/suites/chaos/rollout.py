@@ -130,10 +130,12 @@ class Rollout:
         self._offsets = {partition: range(first[partition], last[partition]) for partition in last}
         return "rolling deployment"
 
-    def report(self, folder: Path) -> RolloutReport:
+    def report(self, folder: Path, stream: Stream = PLAIN) -> RolloutReport:
         """Return the outcome, from the files of a run that has ended."""
         in_flight = len(list(folder.glob(f"*{STOPPED_IN_FLIGHT}")))
-        return RolloutReport(self._exit_statuses, in_flight, count_repeats(folder, self._offsets))
+        # A batch that loses a key to a copy is rolled back, and a stopping worker reruns nothing.
+        deployed = {} if stream.has_resends else self._offsets
+        return RolloutReport(self._exit_statuses, in_flight, count_repeats(folder, deployed))
 
     def _replace(self, name: str, run: Harness) -> None:
         member = run.folder / name
