@@ -181,14 +181,14 @@ def topic(uri: str, name: str, record_of: RecordOf | None = None, **options: Any
 
 
 IN_HANDLER = "an inbox in the handler"
-WITH_MODEL = "that inbox, comparing the model"
+WITH_MODEL = "an inbox that compares the model"
 PLAIN = "that inbox on plain PyMongo"
 BARE = "bare IDs on plain PyMongo"
 UNKEYED = "no key (applies duplicates)"
 VARIANTS = {
     IN_HANDLER: partial(topic, record_of=comparing_record),
-    WITH_MODEL: partial(topic, record_of=model_record),
     PLAIN: partial(plain_loop, comparing_record),
+    WITH_MODEL: partial(topic, record_of=model_record),
     BARE: partial(plain_loop, bare_record),
     UNKEYED: topic,
     "key=, same=()": partial(topic, key="events.id", same=()),
