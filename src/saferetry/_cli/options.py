@@ -19,6 +19,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Any
 
+import pymongo
 import typer
 from pymongo.errors import PyMongoError
 
@@ -298,7 +299,8 @@ def _running_users_code(failure: str) -> Iterator[None]:
 
 def _place_of(error: Exception) -> str | None:
     """Return the innermost line of the traceback that is neither in a library nor saferetry's."""
-    libraries = Path(os.__file__).parent, Path(__file__).parents[1]
+    # `pip install --target` puts PyMongo outside "site-packages".
+    libraries = Path(os.__file__).parent, Path(pymongo.__file__).parent, Path(__file__).parents[1]
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
         path = Path(frame.filename)
         is_library = "site-packages" in path.parts or any(map(path.is_relative_to, libraries))
