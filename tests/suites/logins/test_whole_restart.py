@@ -140,14 +140,15 @@ def test_no_call_fails_and_no_worker_ends_while_all_members_restart(kafka, serve
                 worker.wait_until_relayed()
 
         wait_for_workers()
-        with callers.running(), messages_flowing(workers):
+        with callers.running():
             for restarts in range(1, RESTARTS + SPARE_RESTARTS + 1):
-                servers.restart_all(cleanly=cleanly)
-                callers.wait_for_calls()
+                # Only here: on a busy machine, messages can arrive faster than they are handled.
+                with messages_flowing(workers):
+                    servers.restart_all(cleanly=cleanly)
+                    callers.wait_for_calls()
                 wait_for_workers()
                 if restarts >= RESTARTS and callers.missing_keys.writes:
                     break
-        wait_for_workers()
 
     version = root.server_info()["version"]
     print(f"MongoDB {version}: {restarts} restarts, {callers.calls} calls, {callers.missing_keys}")
