@@ -1,4 +1,8 @@
-"""Noticing the messages that stay in flight, for `offsets/in_flight.py` to store."""
+"""Watching the messages that stay in flight.
+
+Each is noted in MongoDB; see `offsets/in_flight.py`. If it waits for the write of its offset, the
+transaction of a dead or frozen former owner may hold that document, and is reaped.
+"""
 
 from __future__ import annotations
 
@@ -9,15 +13,19 @@ from weakref import WeakKeyDictionary
 
 from pymongo.errors import PyMongoError
 
+from saferetry._base import clock
+from saferetry._base.log_limit import Throttle
 from saferetry._consumer.offsets.in_flight import InFlight, note_in_flight
 from saferetry._consumer.processing.partition import Partition
 from saferetry._driver.types import AnyCollection
+from saferetry._retry.reaper import MAX_IDLE_OTHER_APP, reap_abandoned
 from saferetry._runtime.background import in_background
 from saferetry._runtime.blocking import StepRunner
 
 # All durations are in seconds.
 _SLOW_AFTER = 5.0  # so that ordinary messages cost no write
 _CHECK_INTERVAL = 1.0
+_REAP_INTERVAL = 10.0  # a slow server looks the same as a lock, and must get few searches
 
 
 def watch_slow_messages(
@@ -27,11 +35,15 @@ def watch_slow_messages(
     stopping: threading.Event,
     poll_interval: float,
 ) -> None:
-    """Note each slow message once, until `stopping` is set. This needs a thread of its own."""
+    """Look at the partitions until `stopping` is set. This needs a thread of its own."""
     # A short poll interval must not end the process before the note is written.
     slow_after = min(_SLOW_AFTER, poll_interval / 2)
     noted: WeakKeyDictionary[Partition, int] = WeakKeyDictionary()
+    searches = Throttle(_REAP_INTERVAL)
     while not stopping.wait(min(_CHECK_INTERVAL, slow_after / 2)):
+        blocked = _longest_offset_write(partitions())
+        if blocked > MAX_IDLE_OTHER_APP and searches.admit():
+            run_steps(in_background(reap_abandoned(collection.database.client, blocked)))
         for partition in partitions():
             status = partition.status()
             seconds = status.seconds_in_flight or 0.0
@@ -44,3 +56,14 @@ def watch_slow_messages(
                 with suppress(PyMongoError):  # the client has retried already
                     noted[partition] = status.offset
                     run_steps(in_background(steps))
+
+
+def _longest_offset_write(partitions: Iterable[Partition]) -> float:
+    """Return the seconds of the oldest write of an offset outside a transaction, or 0 if none runs.
+
+    A duplicate or a dead letter moves the offset with such a write. It waits for a lock in silence,
+    so without a socket timeout it never gets the chance to reap the lock's holder by itself.
+    """
+    now = clock.monotonic()
+    writes = (partition.store.plain_write for partition in partitions)
+    return max((now - write.since for write in writes if write is not None), default=0.0)
