@@ -44,21 +44,31 @@ def _without_timeout(kind, uri, **options):
     return kind(uri, **{**options, "socketTimeoutMS": None})
 
 
+def start_as_handler(session, app):
+    session.advance_operation_time(TransactionTag.for_call(app, "0" * 8).encode())
+    session.start_transaction()
+
+
 @both_apis
 def test_a_duplicate_gets_past_the_transaction_of_a_frozen_owner(shop, api_name):
     kills = Kills()
     shop.produce(["a"])
-    with shop.running(keyed_app(shop, api_name, kills)), shop.db.client.start_session() as frozen:
+    with (
+        shop.running(keyed_app(shop, api_name, kills)),
+        shop.db.client.start_session() as frozen,
+        shop.db.client.start_session() as neighbour,
+    ):
         eventually(lambda: shop.stored_offsets == {0: 1})
-        frozen.advance_operation_time(TransactionTag.for_call(shop.name, "0" * 8).encode())
-        frozen.start_transaction()
+        start_as_handler(neighbour, "another-app")
+        shop.db.effects.find_one(session=neighbour)
+        start_as_handler(frozen, shop.name)
         offsets = shop.db.saferetry_progress
         moved = offsets.update_one({"next": 1}, {"$inc": {"next": 2}}, session=frozen)
         assert moved.modified_count == 1
 
         shop.produce(["a"])  # it needs no transaction, so a plain write stores its offset
         eventually(lambda: shop.stored_offsets == {0: 2}, 120)
-        assert frozen.session_id in kills.sessions  # and the server's own limit has not ended it
+        assert kills.sessions == [frozen.session_id]
 
         shop.produce(["b"])
         eventually(lambda: shop.stored_offsets == {0: 3})

@@ -29,6 +29,7 @@ _REAP_INTERVAL = 10.0  # a slow server looks the same as a lock, and must get fe
 
 
 def watch_slow_messages(
+    app: str,
     partitions: Callable[[], Iterable[Partition]],
     collection: AnyCollection,
     run_steps: StepRunner,
@@ -43,7 +44,8 @@ def watch_slow_messages(
     while not stopping.wait(min(_CHECK_INTERVAL, slow_after / 2)):
         blocked = _longest_offset_write(partitions())
         if blocked > MAX_IDLE_OTHER_APP and searches.admit():
-            run_steps(in_background(reap_abandoned(collection.database.client, blocked)))
+            search = reap_abandoned(collection.database.client, blocked, only_app=app)
+            run_steps(in_background(search))
         for partition in partitions():
             status = partition.status()
             seconds = status.seconds_in_flight or 0.0
