@@ -15,6 +15,8 @@ _LONG_AGO = 99  # offsets, which is more than a batch
 # In events of a partition. They are prime, so that failures meet each kind of copy.
 _FAILURE_INTERVAL = 23
 _RETRY_INTERVAL = 101  # longer, because each retry pauses the partition
+# If all partitions failed at the same offsets, a worker would rightly stop at ten failures in a row.
+_STAGGER = 17
 
 
 class Event(NamedTuple):
@@ -26,22 +28,26 @@ class Event(NamedTuple):
     @property
     def always_fails(self) -> bool:
         """Whether the handler rejects it, so that `on_failure` must apply it."""
-        return self.number % _FAILURE_INTERVAL == 6 or self.is_retried
+        return self._phase % _FAILURE_INTERVAL == 6 or self.is_retried
 
     @property
     def is_retried(self) -> bool:
         """Whether its error is listed in `retry_on`."""
-        return self.number % _RETRY_INTERVAL == 30
+        return self._phase % _RETRY_INTERVAL == 30
 
     @property
     def fails_beside_others(self) -> bool:
         """Whether it fails only after another message of its transaction, and is not to blame."""
-        return self.number % _FAILURE_INTERVAL == 15
+        return self._phase % _FAILURE_INTERVAL == 15
 
     @property
     def may_fail(self) -> bool:
         """Whether the handler ever raises for it."""
         return self.always_fails or self.fails_beside_others
+
+    @property
+    def _phase(self) -> int:
+        return self.number + _STAGGER * self.partition
 
 
 @dataclass(frozen=True)
