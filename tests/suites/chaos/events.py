@@ -15,7 +15,7 @@ _LONG_AGO = 99  # offsets, which is more than a batch
 # In events of a partition. They are prime, so that failures meet each kind of copy.
 _FAILURE_INTERVAL = 23
 _RETRY_INTERVAL = 101  # longer, because each retry pauses the partition
-# If all partitions failed at the same offsets, a worker would rightly stop at ten failures in a row.
+# If all partitions failed at the same offsets, ten failures in a row would rightly stop a worker.
 _STAGGER = 17
 
 
