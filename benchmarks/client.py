@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import count
 from multiprocessing import get_context
-from typing import TypeVar
 
 import pymongo
 from pymongo.client_session import ClientSession
@@ -29,7 +28,6 @@ from saferetry import App, MongoClient
 CALLS_PER_ROUND = 100
 WARM_UP_ROUNDS = 2
 
-K = TypeVar("K")
 Workload = Callable[[int], object]  # called with a unique order number
 
 
@@ -153,7 +151,7 @@ def measure(uri: str, rounds: int) -> dict[str, list[Timing]]:
     return timings
 
 
-def run_alternately(
+def run_alternately[K](
     pools: dict[K, ProcessPoolExecutor], one_round: Callable[[], Timing], rounds: int
 ) -> dict[K, list[Timing]]:
     """Run each round in each variant's process in turn, and return the times."""

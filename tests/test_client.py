@@ -62,7 +62,7 @@ async def test_copying_and_pickling_behave_as_in_pymongo(
         for original in (client, client.shop.orders.find()):
             try:
                 duplicate = clone(original)
-            except (TypeError, AttributeError, pickle.PicklingError):
+            except TypeError, AttributeError, pickle.PicklingError:
                 outcomes.append("refused")  # the type depends on the first unpicklable attribute
             else:
                 outcomes.append(type(duplicate).__name__)

@@ -43,11 +43,11 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
           cache: pip
           cache-dependency-path: constraints.txt
       - uses: actions/setup-java@v5
-        with: {distribution: temurin, java-version: "17"}
+        with: {distribution: temurin, java-version: "25"}
       - run: make ${{ matrix.command }}
 
   newest:
@@ -57,7 +57,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.15"]
+        python: ["3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -66,7 +66,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - uses: actions/setup-java@v5
-        with: {distribution: temurin, java-version: "17"}
+        with: {distribution: temurin, java-version: "25"}
       - run: make constraints
       - run: git diff constraints.txt
       - run: make test test-slow test-kafka docs MONGODB=8.0
@@ -81,5 +81,5 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version: "3.15"
       - run: make long-suites STEPS=next-pymongo NEXT_PYMONGO=git+https://github.com/mongodb/mongo-python-driver

@@ -1,7 +1,6 @@
 """Annotations that cannot be evaluated at decoration work as they do in a plain function.
 
-From Python 3.14 on, a module may have them without `from __future__ import annotations`. Earlier
-versions run the same programs with that import.
+A module may have them without `from __future__ import annotations` (PEP 649).
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ from saferetry.errors import ConfigurationError
 from saferetry.testing import feed, make_message
 from tests.support import random_name
 
-FUTURE = "from __future__ import annotations\n" if sys.version_info < (3, 14) else ""
 PRELUDE = """
 import functools
 from dataclasses import dataclass
@@ -47,7 +45,7 @@ def load(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
 
     def load_program(source):
-        (tmp_path / f"{name}.py").write_text(FUTURE + PRELUDE + textwrap.dedent(source))
+        (tmp_path / f"{name}.py").write_text(PRELUDE + textwrap.dedent(source))
         importlib.invalidate_caches()
         return importlib.import_module(name)
 

@@ -1,6 +1,6 @@
 """State that threads share without a lock stays usable while another thread changes it.
 
-Only free-threaded Python can interrupt `tuple(a_set)`; the long suite `newest-pythons` has one.
+Only free-threaded Python can interrupt `tuple(a_set)`; the long suite `other-pythons` has one.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def test_library_and_its_clients_leave_the_gil_as_the_build_has_it() -> None:
     """Importing an extension module that needs the GIL would turn it on."""
     program = """if True:
         import sys, saferetry.app, saferetry._consumer.service, saferetry._outbox.service
-        print(sys.version_info < (3, 13) or sys._is_gil_enabled())
+        print(sys._is_gil_enabled())
     """
     environment = {name: value for name, value in os.environ.items() if name != "PYTHON_GIL"}
     output = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)

@@ -17,10 +17,9 @@ from saferetry._values import decimals
 from saferetry._values.payloads import JsonReader
 
 LARGE = "99999999999999.99"
+NUMBERS = list(map(Random(1).uniform, range(100), [99] * 100, strict=True))
 # As C prints them, so that each would lose a digit or two.
-ROUTE = (
-    f"[{','.join(f'{number:.17g}' for number in map(Random(1).uniform, range(100), [99] * 100))}]"
-)
+ROUTE = f"[{','.join(f'{number:.17g}' for number in NUMBERS)}]"
 
 
 class Price(BaseModel):

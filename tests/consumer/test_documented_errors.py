@@ -152,7 +152,7 @@ def result_of(call, case):
 @pytest.mark.parametrize(("rows", "cases"), [(ONCE_TABLE, ONCE), (TOPIC_TABLE, TOPIC)])
 def test_each_row_has_its_cases(rows, cases):
     assert len(rows) == len(cases)
-    assert all(map(str.startswith, rows, cases))
+    assert all(map(str.startswith, rows, cases, strict=True))
 
 
 @sync_only

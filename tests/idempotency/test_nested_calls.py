@@ -68,7 +68,6 @@ async def test_timed_out_nested_call_leaves_no_partial_writes(service):
     @service.once()
     async def pay(key: str) -> None:
         await service.insert("from")
-        # Not earlier: on Python 3.11, PyMongo can swallow a cancellation that arrives in a send.
         while timeouts:
             timeouts.pop().reschedule(0)
         await asyncio.sleep(0.3)

@@ -17,7 +17,7 @@ import pytest
 
 from tests.support.manual import BLOCK, ROOT
 
-PROJECT = '[project]\nname = "service"\nversion = "1"\nrequires-python = ">=3.11"\n'
+PROJECT = '[project]\nname = "service"\nversion = "1"\nrequires-python = ">=3.14"\n'
 INDEX = (ROOT / "docs/index.md").read_text(encoding="utf-8")
 README = (ROOT / "README.md").read_text(encoding="utf-8")
 SCRIPTS = [text for kind, title, text in BLOCK.findall(README) if kind == "python" and not title]

@@ -36,7 +36,7 @@ def test_file_has_only_pins_and_no_address() -> None:
     assert [line for line in LINES if not allowed.fullmatch(line)] == []
 
 
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
+@pytest.mark.parametrize("python", ["3.14", "3.15"])
 def test_each_requirement_has_a_pin_that_satisfies_it(python: str) -> None:
     environment = {"python_version": python, "python_full_version": f"{python}.0"}
 

@@ -23,7 +23,7 @@ writes = pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
 
 
 async def in_new_task(call):
-    """Make one try as `asyncio.wait_for` does in Python 3.11."""
+    """Make one try in a task of its own."""
     return await asyncio.create_task(call())
 
 

@@ -461,7 +461,7 @@ async def test_retry_under_wait_for_is_refused(store: Store) -> None:
     store.proxy.arm(
         command="insert", mode="drop_reply", on_hit=partial(loop.call_soon_threadsafe, sent.set)
     )
-    first = asyncio.ensure_future(load(orders))  # as `wait_for` does in Python 3.11
+    first = asyncio.ensure_future(load(orders))
     await sent.wait()
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(first, 0.01)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 import uuid
 from collections.abc import Callable
-from typing import TypeVar
 
 from saferetry._lab.process import LabError
 from tests.support.commands import CommandLog
@@ -34,7 +33,6 @@ __all__ = [
     "wait_until_idle",
 ]
 
-T = TypeVar("T")
 
 # The seconds to wait for something that must happen. It ends a failing test, and proves nothing.
 PATIENCE = 60.0
@@ -50,7 +48,7 @@ def app_name() -> str:
     return random_name("app")
 
 
-def eventually(
+def eventually[T](
     predicate: Callable[[], T], timeout: float = PATIENCE, interval: float | None = None
 ) -> T:
     """Call `predicate` every `interval` seconds until it returns a truthy value, and return that.

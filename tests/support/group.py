@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import closing
-from typing import TypeVar
 
 import pytest
 from confluent_kafka import Consumer, TopicPartition
@@ -13,8 +12,6 @@ from saferetry._base import backoff
 from saferetry._consumer.polling.consumer import is_retryable
 from saferetry._runtime.retrying import retry
 from tests.support.shop import Shop
-
-T = TypeVar("T")
 
 TIMEOUT = 60.0  # seconds
 
@@ -25,7 +22,7 @@ def group_client(shop: Shop, **settings: object) -> closing[Consumer]:
     return closing(Consumer({**own, **settings}))
 
 
-def once_available(request: Callable[..., T], *args: object) -> T:
+def once_available[T](request: Callable[..., T], *args: object) -> T:
     """Repeat a request until the broker is ready for it."""
     return retry(lambda: request(*args), backoff.STARTUP, is_retryable, timeout=TIMEOUT)
 

@@ -62,7 +62,7 @@ def _send(process: demo.Process, number: signal.Signals) -> None:
 
 def _wait_until_stopped(process: demo.Process) -> None:
     """Wait for the last thread to stop: until then, the process can still answer a request."""
-    if process._popen is None or not hasattr(os, "waitid"):  # macOS has it from Python 3.13
+    if process._popen is None:
         return
     # WNOWAIT leaves an exit status for `Popen`, which may also have collected it already.
     with suppress(ChildProcessError):

@@ -112,16 +112,9 @@ class Store:
     def interrupt(self) -> None:
         """Interrupt the call in `run_until_interrupted`. Safe to call from any thread."""
         if self.api.is_async:
-            self._task.get_loop().call_soon_threadsafe(self._cancel)
+            self._task.get_loop().call_soon_threadsafe(self._task.cancel)
         else:
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
-
-    def _cancel(self) -> None:
-        # Cancel repeatedly: Python 3.11 can lose a cancellation while the driver is sending
-        # (CPython gh-86296).
-        if not self._task.done():
-            self._task.cancel()
-            self._task.get_loop().call_later(0.1, self._cancel)
 
     async def sleep(self, seconds: float) -> None:
         """Sleep without blocking the event loop of an async client."""

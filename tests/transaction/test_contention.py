@@ -224,9 +224,8 @@ async def test_cancelled_call_leaves_the_queue_and_reports_its_wait(service, can
     with locked_elsewhere(service):
         calls = await queue_up(service, counting(service), range(3))
         call = calls.pop(cancelled)
-        while not call.done():  # Python 3.11 can lose a cancellation while the driver is sending
-            call.cancel()
-            await asyncio.wait([call], timeout=0.1)
+        call.cancel()
+        await asyncio.wait([call])
         assert queued() == 2
         assert [event.kind for event in seen].count("contended") == 1
     await asyncio.gather(*calls)

@@ -1,6 +1,6 @@
 """A thread that is merely started during a call is no part of it, whichever Python runs it.
 
-Threads inherit their starter's context on free-threaded Python 3.14, which the long suites use.
+Threads inherit their starter's context on free-threaded Python, which the long suites use.
 """
 
 from __future__ import annotations
@@ -91,11 +91,8 @@ WAYS_TO_PASS_THE_CONTEXT = {
     "pool": through_a_pool,
     "target": lambda work: run_thread(target=copy_context().run, args=(work,)),
     "to_thread": lambda work: asyncio.run(asyncio.to_thread(work)),
+    "context": lambda work: run_thread(target=work, context=copy_context()),
 }
-if sys.version_info >= (3, 14):
-    WAYS_TO_PASS_THE_CONTEXT["context"] = lambda work: run_thread(
-        target=work, context=copy_context()
-    )
 
 
 @sync_only
@@ -119,7 +116,7 @@ def test_thread_that_is_given_the_context_joins(service, way) -> None:
 
 
 def test_new_thread_has_none_of_our_variables_and_the_usual_ones_of_others() -> None:
-    """In a process of its own, so that the default build of Python 3.14 inherits too."""
+    """In a process of its own, so that the default build of Python inherits too."""
     program = """if True:
         import contextvars, sys, threading
         import saferetry
@@ -142,7 +139,7 @@ def test_new_thread_has_none_of_our_variables_and_the_usual_ones_of_others() -> 
     """
     command = [sys.executable, "-X", "thread_inherit_context=1", "-c", program]
     names = subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()
-    assert names == (["tenant"] if sys.version_info >= (3, 14) else [])
+    assert names == ["tenant"]
 
 
 def test_every_context_variable_has_the_prefix_that_keeps_it_from_new_threads() -> None:

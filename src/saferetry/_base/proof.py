@@ -5,7 +5,7 @@ An operation gives the proof. Whatever consists of several operations takes it a
 
 from __future__ import annotations
 
-from saferetry._base.steps import Steps, T
+from saferetry._base.steps import Steps
 from saferetry._base.tracebacks import chain_of
 from saferetry.errors import _CHANGED_NOTHING, _hides_a_write, may_have_been_applied
 
@@ -46,7 +46,7 @@ class CompoundCall:
             withdraw_proof(exc)
 
 
-def as_compound_call(steps: Steps[T]) -> Steps[T]:
+def as_compound_call[T](steps: Steps[T]) -> Steps[T]:
     """Run steps in a `CompoundCall`."""
     with CompoundCall():
         return (yield from steps)

@@ -7,12 +7,9 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable, Mapping
 from functools import wraps
-from typing import ParamSpec, TypeVar, cast
+from typing import cast
 
 from saferetry._base.tracebacks import chain_of
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 # All of librdkafka's settings for logins, so that one which it adds later is hidden too.
 _KAFKA_LOGIN = re.compile(r"^(sasl|ssl|https)[._]|password|secret|user\.info")
@@ -37,7 +34,7 @@ def conceal_kafka_settings(settings: Mapping[str, object]) -> dict[str, object]:
     }
 
 
-def conceal_run_argument(kafka: T) -> T:
+def conceal_run_argument[T](kafka: T) -> T:
     """Return the `kafka` argument of a run with its logins concealed, whatever its type."""
     return cast("T", conceal_kafka_settings(kafka)) if isinstance(kafka, Mapping) else kafka
 
@@ -51,7 +48,7 @@ def conceal_uris(text: str, arguments: Iterable[str]) -> str:
     return text
 
 
-def handles_secrets(function: Callable[P, T]) -> Callable[P, T]:
+def handles_secrets[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Decorate a function so that its errors keep none of its variables, nor those of its callees.
 
     Their tracebacks still show the files and lines.

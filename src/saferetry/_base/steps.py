@@ -23,12 +23,11 @@ import threading
 from collections.abc import Callable, Generator
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from saferetry._base import clock
 
-T = TypeVar("T")
-Steps = Generator[Callable[[], Any], Any, T]
+type Steps[T] = Generator[Callable[[], Any], Any, T]
 
 # The event loop keeps only weak references to its tasks.
 _shielded_tasks = set[asyncio.Task[Any]]()
@@ -96,7 +95,7 @@ def _resolve(future: asyncio.Future[None]) -> None:
         future.set_result(None)
 
 
-def run(steps: Steps[T]) -> T:
+def run[T](steps: Steps[T]) -> T:
     """Run the steps in this thread."""
     try:
         step = next(steps)
@@ -129,7 +128,7 @@ def _stop_iteration_in(exc: RuntimeError) -> StopIteration | None:
     return cause if module.startswith("saferetry.") else None
 
 
-async def run_async(steps: Steps[T]) -> T:
+async def run_async[T](steps: Steps[T]) -> T:
     """Run the steps in this task."""
     try:
         step = next(steps)
@@ -149,7 +148,7 @@ async def run_async(steps: Steps[T]) -> T:
         step = _NO_STEP
 
 
-async def run_shielded(steps: Steps[T]) -> T:
+async def run_shielded[T](steps: Steps[T]) -> T:
     """Run the steps in a new task that survives the cancellation of this one.
 
     Clean-up needs this under anyio, which cancels again at every `await`.

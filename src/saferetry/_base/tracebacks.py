@@ -6,7 +6,7 @@ import traceback
 from collections.abc import Awaitable, Iterator
 from types import TracebackType
 
-from saferetry._base.steps import Steps, T, run, run_async
+from saferetry._base.steps import Steps, run, run_async
 
 _PACKAGE = "saferetry."
 
@@ -71,7 +71,7 @@ class ShortTracebacks:
             shorten(exc)
 
 
-def run_for_caller(steps: Steps[T], *, is_async: bool) -> T | Awaitable[T]:
+def run_for_caller[T](steps: Steps[T], *, is_async: bool) -> T | Awaitable[T]:
     """Run steps whose error goes to the application, with a short traceback."""
     if is_async:
         return _run_for_async_caller(steps)
@@ -79,7 +79,7 @@ def run_for_caller(steps: Steps[T], *, is_async: bool) -> T | Awaitable[T]:
         return run(steps)
 
 
-async def _run_for_async_caller(steps: Steps[T]) -> T:
+async def _run_for_async_caller[T](steps: Steps[T]) -> T:
     with ShortTracebacks():
         return await run_async(steps)
 

@@ -71,6 +71,6 @@ def _as_json(value: object) -> object:
     """Return the value, or its text if it would make the line invalid, as NaN or a cycle does."""
     try:
         json.dumps(value, default=str, allow_nan=False)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return str(value)
     return value

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 T_co = TypeVar("T_co", covariant=True)
 
 
-class Message(Generic[T_co]):
+class Message(Generic[T_co]):  # noqa: UP046 - its variance is declared, because users rely on it
     """A Kafka message with a decoded value. Its methods are named like confluent-kafka's.
 
     Args:

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from types import ModuleType
-from typing import Any, TypeAlias
+from typing import Any
 
 import bson
 from bson import Binary
@@ -21,9 +21,9 @@ from saferetry._driver.backend import backend_of, is_async
 from saferetry._driver.types import AnyClient
 
 # Takes a ciphertext, and the value that a client has decrypted it to.
-Collector: TypeAlias = Callable[[Binary, object], None]
+type Collector = Callable[[Binary, object], None]
 # Returns where to note what the running code decrypts, and for which clients.
-Collectors: TypeAlias = Callable[[], list[tuple[AnyClient, Collector]]]
+type Collectors = Callable[[], list[tuple[AnyClient, Collector]]]
 
 _ENCRYPTED_SUBTYPE = 6
 _ALGORITHM = "AEAD_AES_256_CBC_HMAC_SHA_512-Random"  # the one that accepts documents and arrays

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
 from types import ModuleType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
 from saferetry._base.steps import Steps
@@ -63,8 +63,8 @@ class KeyVaultCall(NamedTuple):
     send: Callable[[], Any]
 
 
-CallRunner: TypeAlias = Callable[[KeyVaultCall], Steps[Any]]
-CacheChoice: TypeAlias = Callable[[AnyClient], KeyCaches | None]
+type CallRunner = Callable[[KeyVaultCall], Steps[Any]]
+type CacheChoice = Callable[[AnyClient], KeyCaches | None]
 
 
 def intercept_encryption(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 import bson
 from pymongo.errors import OperationFailure, PyMongoError
@@ -24,7 +24,7 @@ from saferetry._driver.types import Address, Command, Document
 _BULK_WRITE_FIELDS = {"q": "filter", "u": "updateMods"}
 
 # Replies to probes, by the server (None for any mongos), the database and the encoded command.
-Answers: TypeAlias = dict[tuple[Address | None, str, bytes], Document]
+type Answers = dict[tuple[Address | None, str, bytes], Document]
 
 
 class UnsafeResendError(Exception):

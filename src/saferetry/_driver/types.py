@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, MutableMapping
-from typing import Any, TypeAlias
+from typing import Any
 
 from pymongo.asynchronous.client_session import AsyncClientSession
 from pymongo.asynchronous.collection import AsyncCollection
@@ -12,13 +12,13 @@ from pymongo.client_session import ClientSession
 from pymongo.collection import Collection
 from pymongo.synchronous.mongo_client import MongoClient
 
-AnyClient: TypeAlias = MongoClient[Any] | AsyncMongoClient[Any]
-AnyCollection: TypeAlias = Collection[Any] | AsyncCollection[Any]
-AnySession: TypeAlias = ClientSession | AsyncClientSession
+type AnyClient = MongoClient[Any] | AsyncMongoClient[Any]
+type AnyCollection = Collection[Any] | AsyncCollection[Any]
+type AnySession = ClientSession | AsyncClientSession
 
-Address: TypeAlias = tuple[str, int | None]
-Command: TypeAlias = MutableMapping[str, Any]
-Document: TypeAlias = Mapping[str, Any]
+type Address = tuple[str, int | None]
+type Command = MutableMapping[str, Any]
+type Document = Mapping[str, Any]
 
 
 class FinalDocument(dict[str, Any]):

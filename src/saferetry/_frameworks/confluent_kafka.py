@@ -21,7 +21,7 @@ def read_headers(message: Any) -> Any:
     """Return `message.headers()`. If they are unreadable, remove them from the message."""
     try:
         return _call_headers(message)
-    except (UnicodeDecodeError, SystemError):
+    except UnicodeDecodeError, SystemError:
         if hasattr(message, "set_headers"):  # a wrapper may lack it
             message.set_headers([])
     _log.warning(

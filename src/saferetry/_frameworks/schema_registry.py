@@ -136,7 +136,7 @@ def _has_unusable_name(frame: FrameType) -> bool:
     names = map(frame.f_locals.get, _NAMES_IN_URL) if _is_client(frame) else ()
     try:
         return any(len(quote(x, safe="")) > _MAX_NAME_LENGTH for x in names if x is not None)
-    except (TypeError, UnicodeError):
+    except TypeError, UnicodeError:
         return True
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 from bson import MaxKey
 from pymongo.errors import OperationFailure
@@ -30,8 +29,6 @@ from saferetry._health.model import (
 )
 from saferetry._outbox.report import Backlog, OutboxReport, report_on
 from saferetry._outbox.store import OutboxStore, apps_in
-
-T = TypeVar("T")
 
 _EMPTY_OUTBOX = OutboxReport(Backlog(messages=0, calls=0, parked=0, oldest=None), [], [], [])
 
@@ -161,7 +158,7 @@ class StoredState:
                 return apps
             apps.append(first["_id"]["app"])
 
-    def _allowed(self, collection: str, steps: Steps[T], otherwise: T) -> Steps[T]:
+    def _allowed[T](self, collection: str, steps: Steps[T], otherwise: T) -> Steps[T]:
         """Run a read. A missing privilege is a problem of its own, and must hide no other."""
         try:
             return (yield from steps)

@@ -12,7 +12,6 @@ import logging
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import ParamSpec
 
 from saferetry._base.blame import call_handler
 from saferetry._base.steps import Steps
@@ -27,14 +26,12 @@ from saferetry._transaction.context import active_scopes
 from saferetry._transaction.outside import outside_transaction
 from saferetry.errors import TransactionUsageError
 
-P = ParamSpec("P")
-
 _NOT_AWAITED = "only an async handler awaits an async callback: pass a plain function"
 
 _log = logging.getLogger("saferetry")
 
 
-def best_effort_on_commit(
+def best_effort_on_commit[**P](
     function: Callable[P, object], /, *args: P.args, **kwargs: P.kwargs
 ) -> None:
     """In a handler, have `function(*args, **kwargs)` called if this attempt commits.

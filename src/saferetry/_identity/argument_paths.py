@@ -61,7 +61,7 @@ class ArgumentPath:
                 break
             try:
                 value = _member_of(value, step)
-            except (KeyError, AttributeError):
+            except KeyError, AttributeError:
                 problem = self._explain("same names", value, step)
                 raise free_of_data(UnusableValueError(problem)) from None
         return value
@@ -70,7 +70,7 @@ class ArgumentPath:
         for step in steps:
             try:
                 value = _member_of(value, step)
-            except (KeyError, AttributeError):
+            except KeyError, AttributeError:
                 problem = self._explain("the idempotency key is", value, step)
                 raise free_of_data(TypeError(problem)) from None
         return value

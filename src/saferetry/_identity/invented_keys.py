@@ -38,5 +38,5 @@ def _after_asking(value: Any) -> object:
     try:
         names = (*MESSAGE_FIELDS, "headers")
         return SimpleNamespace(**{name: getattr(invented, name) for name in names})
-    except (AttributeError, KeyError):
+    except AttributeError, KeyError:
         return asked

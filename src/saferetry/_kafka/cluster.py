@@ -8,7 +8,7 @@ from concurrent.futures import Future, wait
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 from confluent_kafka import (
     OFFSET_BEGINNING,
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from confluent_kafka.admin._group import ConsumerGroupDescription
     from confluent_kafka.admin._topic import TopicDescription
 
-T = TypeVar("T")
 
 REQUEST_TIMEOUT = 10.0  # seconds to wait for a broker's response
 
@@ -242,7 +241,7 @@ def log_starts(
     try:
         with closing(clients.watermark_reader(config)) as consumer:
             logs = log_ranges(consumer, [TopicPartition(*each) for each in partitions])
-    except (KafkaException, SafeRetryError):
+    except KafkaException, SafeRetryError:
         return {}
     return {(each.topic, each.partition): log.start for each, log in logs.items()}
 
@@ -267,7 +266,7 @@ def _ask_any_broker(admin: AdminClient, timeout: float) -> None:
         admin.poll(0)  # delivers the errors of the connections
 
 
-def _wait_for(admin: AdminClient, future: Future[T]) -> T:
+def _wait_for[T](admin: AdminClient, future: Future[T]) -> T:
     """Serve the client's callbacks, such as an OAuth token refresh, until a request has ended."""
     while True:
         is_done = wait([future], _CALLBACK_INTERVAL).done

@@ -65,7 +65,7 @@ def _find_offsets(config: KafkaConfig, report: Message) -> range | None:
             _, end = consumer.get_watermark_offsets(partition, timeout=REQUEST_TIMEOUT)
             candidates = range(first, end)
             count = bisect_left(candidates, True, key=lambda each: _is_past(consumer, report, each))
-    except (KafkaException, TokenUnavailableError):
+    except KafkaException, TokenUnavailableError:
         return None
     return candidates[:count]
 

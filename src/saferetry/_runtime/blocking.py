@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
-from typing import Protocol, TypeVar
+from typing import Protocol
 from weakref import WeakKeyDictionary
 
 from saferetry._base.deadline import Deadline
@@ -16,8 +16,6 @@ from saferetry._driver.types import AnyClient
 from saferetry._retry.client_state import state_of
 from saferetry._runtime.supervisor import Supervisor
 
-T = TypeVar("T")
-
 _choosing_loop = threading.Lock()
 _loops_of_runs = WeakKeyDictionary[Supervisor, asyncio.AbstractEventLoop | None]()
 
@@ -25,7 +23,7 @@ _loops_of_runs = WeakKeyDictionary[Supervisor, asyncio.AbstractEventLoop | None]
 class StepRunner(Protocol):
     """A function that runs steps to completion while the calling thread waits."""
 
-    def __call__(self, steps: Steps[T], /) -> T:
+    def __call__[T](self, steps: Steps[T], /) -> T:
         """Run the steps and return their result."""
 
 
@@ -44,7 +42,7 @@ def _keep_running(loop: asyncio.AbstractEventLoop) -> None:
     while True:
         try:
             return loop.run_forever()
-        except (SystemExit, KeyboardInterrupt):
+        except SystemExit, KeyboardInterrupt:
             with _choosing_loop:
                 supervisors = [each for each, used in _loops_of_runs.items() if used is loop]
             for supervisor in supervisors:
@@ -87,7 +85,7 @@ def step_runner_for(client: AnyClient) -> StepRunner:
     return lambda steps: run_steps(_without_deadline(steps))
 
 
-def _without_deadline(steps: Steps[T]) -> Steps[T]:
+def _without_deadline[T](steps: Steps[T]) -> Steps[T]:
     with Deadline(math.inf):
         return (yield from steps)
 
@@ -108,7 +106,7 @@ def _runner_for(client: AnyClient) -> StepRunner:
 def step_runner_in(loop: asyncio.AbstractEventLoop) -> StepRunner:
     """Return a function with which other threads run steps in this event loop."""
 
-    def run_in_loop(steps: Steps[T]) -> T:
+    def run_in_loop[T](steps: Steps[T]) -> T:
         return asyncio.run_coroutine_threadsafe(run_async(steps), loop).result()
 
     return run_in_loop

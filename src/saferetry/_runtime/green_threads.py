@@ -9,10 +9,6 @@ import _thread
 import inspect
 import sys
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 def has_green_threads() -> bool:
@@ -20,7 +16,7 @@ def has_green_threads() -> bool:
     return not inspect.isbuiltin(_thread.get_ident)
 
 
-def call_blocking(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+def call_blocking[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a function that waits in C code. Under gevent, it runs in a native thread meanwhile."""
     gevent = sys.modules.get("gevent")
     if gevent is None or not has_green_threads():

@@ -5,19 +5,16 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 from saferetry._base import clock
 from saferetry._base.backoff import Backoff
-
-T = TypeVar("T")
 
 
 class StoppedError(Exception):
     """The run is ending."""
 
 
-def retry(
+def retry[T](
     call: Callable[[], T],
     schedule: Backoff,
     is_retryable: Callable[[BaseException], bool],

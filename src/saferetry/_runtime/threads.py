@@ -6,11 +6,8 @@ import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 from saferetry.errors import SafeRetryError
-
-T = TypeVar("T")
 
 
 def caught() -> BaseException:
@@ -24,7 +21,7 @@ def caught() -> BaseException:
     return SafeRetryError(f"the thread {threading.current_thread().name} has raised {raised}")
 
 
-def call_in_thread(name: str, call: Callable[[], T]) -> Future[T]:
+def call_in_thread[T](name: str, call: Callable[[], T]) -> Future[T]:
     """Start a daemon thread, and return its outcome, which the caller must look at."""
     outcome: Future[T] = Future()
 

@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 import wrapt
 
 from saferetry._driver.types import Document
 
-Storage: TypeAlias = OrderedDict[object, Document]  # a collection's documents, by `_id`
+type Storage = OrderedDict[object, Document]  # a collection's documents, by `_id`
 
 
 @dataclass(slots=True)

@@ -96,7 +96,7 @@ def _as_json_data(value: object) -> Any:
     try:
         adapter = TypeAdapter(type(value))
         return adapter.dump_python(value, mode="json", by_alias=True, round_trip=True)
-    except (PydanticUserError, ValueError):  # as for an ObjectId
+    except PydanticUserError, ValueError:  # as for an ObjectId
         with suppress(MismatchError):
             return json.loads(to_json(value))
         raise

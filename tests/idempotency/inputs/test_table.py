@@ -24,7 +24,7 @@ from tests.support import random_name
 from tests.support.clock import stopped_clock
 from tests.support.driving import Api, done
 
-# From Python 3.13 on, the remains of a stream's failed copy report that they cannot be closed.
+# The remains of a stream's failed copy report that they cannot be closed.
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 
 PART = 100  # bytes

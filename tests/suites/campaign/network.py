@@ -203,7 +203,7 @@ async def read_message(reader: StreamReader) -> bytes:
         header = await reader.readexactly(_HEADER.size)
         length, *_ = _HEADER.unpack(header)
         return header + await reader.readexactly(length - _HEADER.size)
-    except (asyncio.IncompleteReadError, OSError):
+    except asyncio.IncompleteReadError, OSError:
         return b""
 
 

@@ -26,7 +26,7 @@ def expected_error(route, cell):
     """Return a part of the error that a cell must raise, or None if its handler must run."""
     if route in BY_VALUE and cell.endswith("script"):
         return ADVICE
-    if cell == "once, class method, module" and sys.version_info >= (3, 13):
+    if cell == "once, class method, module":
         # Python binds it itself, and these libraries take such a method apart.
         errors = {"cloudpickle": ADVICE, "Dask's processes": ADVICE, "dill": "PicklingError"}
         return errors.get(route)

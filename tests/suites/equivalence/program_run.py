@@ -114,8 +114,8 @@ class Run:
         task = asyncio.ensure_future(call())
         task.add_done_callback(lambda _: is_executed.set())
         await is_executed.wait()
-        while task.cancel():  # Python 3.11 can lose a cancellation while the driver is sending
-            await asyncio.wait([task], timeout=0.1)
+        task.cancel()
+        await asyncio.wait([task])
         if not task.cancelled():
             task.result()  # raises whatever has kept the call from the server
 

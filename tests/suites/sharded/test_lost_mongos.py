@@ -177,8 +177,6 @@ async def test_statement_that_a_mongos_holds_is_stopped_there(service, cluster, 
         (statement,) = is_held()
         assert statement["command"]["maxTimeMS"] > 1_000 * PATIENCE
         ports.reverse()  # any further command goes to the other mongos, unless it is directed
-        for _ in range(10):  # Python 3.11 loses a cancellation until the driver has left the send
-            await asyncio.sleep(0)
         call.cancel()
         with pytest.raises(asyncio.CancelledError):
             await call

@@ -45,7 +45,7 @@ def _read_header(text: str) -> float | None:
         return float(text)
     try:
         date = parsedate_to_datetime(text)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     # HTTP's dates are in UTC, although one of their three formats does not say so.
     return date.replace(tzinfo=date.tzinfo or dt.UTC).timestamp() - clock.since_epoch()

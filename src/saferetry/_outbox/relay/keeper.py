@@ -10,15 +10,12 @@ from __future__ import annotations
 import contextlib
 import math
 import threading
-from typing import TypeVar
 
 from saferetry._base import clock
 from saferetry._base.steps import Steps
 from saferetry._outbox.relay.lease import Lease
 from saferetry._runtime.blocking import StepRunner
 from saferetry._runtime.threads import call_in_thread
-
-T = TypeVar("T")
 
 _INTERVAL = 2.0  # seconds between two extensions, and the length of a wait that needs them
 
@@ -44,7 +41,7 @@ class LeaseKeeper(contextlib.AbstractContextManager["LeaseKeeper"]):
     def __exit__(self, *_exc_info: object) -> None:
         self._has_ended.set()
 
-    def run(self, steps: Steps[T]) -> T:
+    def run[T](self, steps: Steps[T]) -> T:
         """Run the steps and return their result. Only the relay's thread may call this."""
         if self._keeping.done():
             self._keeping.result()  # raises what has ended the keeper's thread

@@ -19,7 +19,7 @@ import contextlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 
@@ -35,8 +35,6 @@ from saferetry._outbox.relay.spans import Layout, Place, Span, layout_in, receip
 from saferetry._runtime.green_threads import call_blocking
 from saferetry._runtime.retrying import retry
 from saferetry._runtime.threads import call_in_thread
-
-T = TypeVar("T")
 
 # All durations are in seconds.
 _WAIT_SLICE = 2.0
@@ -321,7 +319,7 @@ class TransactionalProducer:
         awaited = f"a partition's leader, its replicas or {_TRANSACTION_COORDINATOR}"
         self._wait_for(flush, awaited, topics)
 
-    def _wait_for(
+    def _wait_for[T](
         self,
         request: Callable[[float], T],
         awaited: str,

@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from bson import ObjectId, Timestamp
 from bson.codec_options import CodecOptions
@@ -26,7 +26,7 @@ from saferetry._driver.bulk import WriteOperation
 from saferetry._driver.types import Document
 from saferetry._retry.resend.document_keys import as_sent, flattened, has_operators
 
-Path: TypeAlias = tuple[str, ...]  # the parts of a field's name
+type Path = tuple[str, ...]  # the parts of a field's name
 
 WHOLE: Path = ()  # the path of the document itself
 COMPUTED = "computed"  # in place of an operator, if the result may depend on any field

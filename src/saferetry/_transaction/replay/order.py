@@ -7,11 +7,11 @@ is not understood here is compared exactly, which at worst makes the handler run
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from saferetry._driver.types import Document
 
-Path: TypeAlias = tuple[str | None, ...]  # field names; None stands for each element of an array
+type Path = tuple[str | None, ...]  # field names; None stands for each element of an array
 
 _SET_OPERATORS = ("$addToSet", "$setDifference", "$setIntersection", "$setUnion")
 
@@ -82,7 +82,9 @@ def _after_stage(name: str, spec: Any, order: Order, scan: Order) -> Order:
             after = _overwritten(order, [field], _sets_of_array(field, joined))
         case "$facet":
             facets = {(field,): _after_pipeline(spec[field], order, scan) for field in spec}
-            after = Order(sets=frozenset().union(*map(_sets_of_array, facets, facets.values())))
+            after = Order(
+                sets=frozenset().union(*map(_sets_of_array, facets, facets.values(), strict=True))
+            )
     return after
 
 

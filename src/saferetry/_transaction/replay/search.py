@@ -21,7 +21,7 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from itertools import chain
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 from uuid import UUID
 
 import bson
@@ -47,7 +47,7 @@ class UniqueIndex(NamedTuple):
 
 
 _ID_INDEX = UniqueIndex(("_id",))
-Indexes: TypeAlias = Mapping[Namespace, Sequence[UniqueIndex]]  # that of `_id` comes first
+type Indexes = Mapping[Namespace, Sequence[UniqueIndex]]  # that of `_id` comes first
 
 
 class WriteIndex(NamedTuple):
@@ -57,7 +57,7 @@ class WriteIndex(NamedTuple):
     write: int
 
 
-Writes: TypeAlias = Mapping[WriteIndex, tuple[WriteOperation, CodecOptions[Document]]]
+type Writes = Mapping[WriteIndex, tuple[WriteOperation, CodecOptions[Document]]]
 
 
 class RejectionSearch:
