@@ -15,6 +15,8 @@ from saferetry._base.tracebacks import chain_of
 _KAFKA_LOGIN = re.compile(r"^(sasl|ssl|https)[._]|password|secret|user\.info")
 # A URI with a login, or with options such as `tlsCertificateKeyFilePassword`.
 _URI_WITH_SECRETS = re.compile(r"://.*[@=].*", re.DOTALL)
+# Within a text, the login of a URL or its query, which may hold a token.
+_LOGIN_OR_QUERY = re.compile(r"(?<=://)\S+(?=@)|(?<=\?)\S+=\S*")
 
 
 class Secret(str):
@@ -46,6 +48,11 @@ def conceal_uris(text: str, arguments: Iterable[str]) -> str:
             for quoted in (repr(uri[0])[1:-1], uri[0]):
                 text = text.replace(quoted, "://<secret>")
     return text
+
+
+def conceal_logins(text: str) -> str:
+    """Return an application's error text without the logins and queries of the URLs in it."""
+    return _LOGIN_OR_QUERY.sub("<secret>", text)
 
 
 def handles_secrets[**P, T](function: Callable[P, T]) -> Callable[P, T]:

@@ -25,7 +25,7 @@ from pymongo.errors import PyMongoError
 
 from saferetry._base import clock
 from saferetry._base.error_codes import error_name, is_dns_outage
-from saferetry._base.secrets import Secret, conceal_kafka_settings, handles_secrets
+from saferetry._base.secrets import Secret, conceal_kafka_settings, conceal_logins, handles_secrets
 from saferetry._base.validation import extra, require
 from saferetry._cli.failures import StartupOutageError, describe, outage_behind
 from saferetry._driver.types import AnyClient
@@ -286,10 +286,14 @@ def _running_users_code(failure: str) -> Iterator[None]:
             errors = [exc] if outage is exc else [exc, outage]
             named = ", after ".join(f"{error_name(each)}: {describe(each)}" for each in errors)
             raise StartupOutageError(
-                f"the app has met a transient error while it was loaded, so try again: {named}"
+                "the app has met a transient error while it was loaded, so try again: "
+                + conceal_logins(named)
                 + (f" ({place})" if place else "")
             ) from exc
-        cause = str(exc) if isinstance(exc, SafeRetryError) else f"{type(exc).__name__}: {exc}"
+        if isinstance(exc, SafeRetryError):
+            cause = str(exc)
+        else:
+            cause = conceal_logins(f"{type(exc).__name__}: {exc}")
         if place:
             raise ConfigurationError(f"{failure}: {cause} ({place})") from exc
         if isinstance(exc, ImportError | AttributeError):

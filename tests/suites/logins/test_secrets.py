@@ -130,3 +130,23 @@ def test_a_worker_that_gets_a_uri_for_its_app_does_not_log_it(project):
         assert worker.wait() == 2
     assert "with --uri" in worker.log
     assert PASSWORD not in worker.log
+
+
+@pytest.mark.parametrize("error", ["ConnectionError", "RuntimeError"])
+@pytest.mark.parametrize(
+    ("url", "shown"),
+    [
+        (f"mongodb://shop:{PASSWORD}@db:27017/shop", "mongodb://<secret>@db:27017/shop"),
+        (f"amqp://shop:a/b@{PASSWORD}@queue", "amqp://<secret>@queue"),
+        (f"https://vault/v1/shop?token={PASSWORD}", "https://vault/v1/shop?<secret>"),
+        ("https://vault:8200/v1/shop", "https://vault:8200/v1/shop"),
+    ],
+)
+def test_a_url_in_an_error_of_the_apps_import_is_shown_without_its_login(
+    project, error, url, shown
+):
+    app = project.module(f"raise {error}('cannot reach {url} today')")
+    status, out, err = project.main("status", f"{app}:app")
+    assert status
+    assert f"cannot reach {shown} today" in err
+    assert PASSWORD not in out + err
