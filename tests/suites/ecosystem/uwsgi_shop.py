@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import multiprocessing
 import os
+import sys
+import threading
+import time
 from pathlib import Path
 
 from pymongo.monitoring import CommandListener
@@ -52,3 +55,9 @@ def application(environ, start_response):
 orders.create_index("worker")
 place_order("warm-up")
 orders.delete_one({"_id": "warm-up"})
+
+# A thread that waits on a lock during the fork crashes a worker, but only in about one of 20 runs.
+for _ in range(20):
+    time.sleep(0.005)
+    innermost = {frame.f_code for frame in sys._current_frames().values()}
+    assert threading.Condition.wait.__code__ not in innermost
