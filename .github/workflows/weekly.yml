@@ -43,7 +43,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.15"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - uses: actions/setup-java@v5
@@ -57,7 +57,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.14", "3.15"]
+        include:
+          - {python: "3.14", make: test test-slow test-kafka docs}
+          - {python: "3.15", make: test test-slow}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -69,7 +71,7 @@ jobs:
         with: {distribution: temurin, java-version: "25"}
       - run: make constraints
       - run: git diff constraints.txt
-      - run: make test test-slow test-kafka docs MONGODB=8.0
+      - run: make ${{ matrix.make }} MONGODB=8.0
 
   unreleased-pymongo:
     name: PyMongo's main branch
@@ -81,5 +83,5 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.15"
+          python-version-file: .python-version
       - run: make long-suites STEPS=next-pymongo NEXT_PYMONGO=git+https://github.com/mongodb/mongo-python-driver

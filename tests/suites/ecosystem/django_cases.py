@@ -6,6 +6,7 @@ from functools import partial
 from unittest import mock
 
 import pytest
+from bson import ObjectId
 from django.db import DatabaseError, connection
 from django.db.backends.base.base import RAN_DB_VERSION_CHECK
 from django.db.models import Value
@@ -69,11 +70,13 @@ class RecipeTests(SimpleTestCase):
 
     def test_only_a_risky_retry_is_reported(self):
         order = Order.objects.create(item="book")
-        append = partial(Order.objects.filter(pk=order.pk).update, item=Concat("item", Value("s")))
+        orders = Order.objects.filter(pk__in=[order.pk, ObjectId()])  # Django sends `update_many`
+        assign = partial(orders.update, item="book")
+        append = partial(orders.update, item=Concat("item", Value("s")))
         with lose_reply(shop.client, times=1), pytest.raises((AutoReconnect, DatabaseError)):
-            order.save()
+            assign()
         with self.assertNoLogs("saferetry"):
-            order.save()
+            assign()
         with self.assertLogs("saferetry") as logs:
             append()
         assert "may have been applied twice" in "".join(logs.output)
