@@ -25,10 +25,12 @@ from pymongo.errors import PyMongoError
 
 from saferetry._base import clock
 from saferetry._base.error_codes import error_name, is_dns_outage
+from saferetry._base.objects import is_instance
 from saferetry._base.secrets import Secret, conceal_kafka_settings, conceal_logins, handles_secrets
 from saferetry._base.validation import extra, require
 from saferetry._cli.failures import StartupOutageError, describe, outage_behind
 from saferetry._driver.types import AnyClient
+from saferetry._error_details import with_reason
 from saferetry._kafka.config import has_login, parse_properties, settings_from_environment
 from saferetry._registry import registry_of
 from saferetry._runtime.blocking import start_event_loop
@@ -292,6 +294,8 @@ def _running_users_code(failure: str) -> Iterator[None]:
             ) from exc
         if isinstance(exc, SafeRetryError):
             cause = str(exc)
+        elif is_instance(exc, "pydantic_core", "ValidationError"):  # it quotes the app's settings
+            cause = with_reason(type(exc).__name__, exc)
         else:
             cause = conceal_logins(f"{type(exc).__name__}: {exc}")
         if place:

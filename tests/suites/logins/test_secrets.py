@@ -140,6 +140,7 @@ def test_a_worker_that_gets_a_uri_for_its_app_does_not_log_it(project):
         (f"amqp://shop:a/b@{PASSWORD}@queue", "amqp://<secret>@queue"),
         (f"https://vault/v1/shop?token={PASSWORD}", "https://vault/v1/shop?<secret>"),
         ("https://vault:8200/v1/shop", "https://vault:8200/v1/shop"),
+        ("https://registry/orders@v2", "https://registry/orders@v2"),
     ],
 )
 def test_a_url_in_an_error_of_the_apps_import_is_shown_without_its_login(
@@ -149,4 +150,19 @@ def test_a_url_in_an_error_of_the_apps_import_is_shown_without_its_login(
     status, out, err = project.main("status", f"{app}:app")
     assert status
     assert f"cannot reach {shown} today" in err
+    assert PASSWORD not in out + err
+
+
+def test_invalid_settings_of_the_app_are_named_without_their_values(project):
+    app = project.module(f"""
+        from pydantic import BaseModel, PostgresDsn
+
+        class Settings(BaseModel):
+            ledger: PostgresDsn
+
+        Settings(ledger="mysql://app:{PASSWORD}{PASSWORD}@ledger.internal.example.com:5432/production")
+    """)
+    status, out, err = project.main("status", f"{app}:app")
+    assert status
+    assert "ledger" in err
     assert PASSWORD not in out + err
