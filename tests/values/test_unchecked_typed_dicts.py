@@ -1,12 +1,14 @@
 """On Python 3.11, releases up to 0.16 stored a `typing.TypedDict` without checking it."""
 
 from enum import Enum
-from typing import TypedDict
+from typing import Annotated, Literal, TypedDict
 
 import pytest
+import typing_extensions
 from bson import ObjectId
 
 from saferetry._values.codec import ValueCodec
+from saferetry._values.unchecked import may_be_unchecked
 from saferetry.errors import StoredValueError
 from saferetry.testing import MockClient
 
@@ -24,6 +26,28 @@ class State(Enum):
 
 class Payment(TypedDict):
     state: State
+
+
+class Cart(typing_extensions.TypedDict):
+    order: Order
+
+
+type Payments = list[dict[str, list[Payment]]]
+type Tree = list[Tree] | Order
+
+
+@pytest.mark.parametrize(
+    ("annotation", "expected"),
+    [
+        (Tree, True),
+        (Annotated[Order, {"unhashable": "metadata"}], True),
+        (tuple[Order, Payments], False),
+        (tuple[Order, Literal[State.PAID]], False),
+        (dict[str, int], False),
+    ],
+)
+def test_which_types_may_hold_unchecked_values(annotation, expected):
+    assert may_be_unchecked(annotation) is expected
 
 
 def codec(annotation, name):
@@ -49,11 +73,24 @@ def stored_by_0_16(annotation, data):
         ),
         (Order, '{"id":"a","note":null}', {"id": "a", "note": None}),
         (list[Order], '[{"id":"a"}]', [{"id": "a"}]),
+        (Cart, '{"order":{"id":"a"}}', {"order": {"id": "a"}}),
         (Payment, '{"state":"paid"}', {"state": State.PAID}),  # from a newer Python
     ],
 )
 def test_value_of_0_16_comes_back_whole(annotation, data, value, name):
     assert codec(annotation, name).decode(None, stored_by_0_16(annotation, data)) == value
+
+
+def test_value_whose_type_has_an_enum_never_comes_back_as_raw_data():
+    stored = stored_by_0_16(Payment, '{"state":"paid","removed":1}')
+    assert codec(Payment, "return").decode(None, stored) == {"state": State.PAID}
+    with pytest.raises(StoredValueError, match="lacks the stored field 'removed'"):
+        codec(Payment, "value").decode(None, stored)
+
+
+def test_value_of_another_type_must_still_fit():
+    with pytest.raises(StoredValueError, match="does not fit"):
+        codec(Order, "return").decode(None, stored_by_0_16(Payment, '{"state":"paid"}'))
 
 
 def test_value_of_this_release_must_still_fit_its_type():
