@@ -29,6 +29,7 @@ class _SleepingCondition(threading.Condition):
 
 def prepare_for_uwsgi() -> None:
     """Let the driver's new threads sleep, if this is the process from which uWSGI forks."""
-    uwsgi = sys.modules.get("uwsgi")
-    if uwsgi is not None and uwsgi.worker_id() == 0:
+    # An application may have a module of that name too.
+    worker_id = getattr(sys.modules.get("uwsgi"), "worker_id", None)
+    if worker_id is not None and worker_id() == 0:
         vars(periodic_executor)["_create_condition"] = _SleepingCondition
