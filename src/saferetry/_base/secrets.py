@@ -16,7 +16,7 @@ _KAFKA_LOGIN = re.compile(r"^(sasl|ssl|https)[._]|password|secret|user\.info")
 # A URI with a login, or with options such as `tlsCertificateKeyFilePassword`.
 _URI_WITH_SECRETS = re.compile(r"://.*[@=].*", re.DOTALL)
 # Within a text, the login of a URL or its query, which may hold a token.
-_LOGIN_OR_QUERY = re.compile(r"(?<=://)([^\s/]*:\S+|[^\s/]+)(?=@)|(?<=\?)\S+=\S*")
+_LOGIN_OR_QUERY = re.compile(r"(?<=://)\S+(?=@)|(?<=\?)\S+=\S*")
 
 
 class Secret(str):

@@ -30,7 +30,6 @@ from saferetry._base.secrets import Secret, conceal_kafka_settings, conceal_logi
 from saferetry._base.validation import extra, require
 from saferetry._cli.failures import StartupOutageError, describe, outage_behind
 from saferetry._driver.types import AnyClient
-from saferetry._error_details import with_reason
 from saferetry._kafka.config import has_login, parse_properties, settings_from_environment
 from saferetry._registry import registry_of
 from saferetry._runtime.blocking import start_event_loop
@@ -292,17 +291,23 @@ def _running_users_code(failure: str) -> Iterator[None]:
                 + conceal_logins(named)
                 + (f" ({place})" if place else "")
             ) from exc
-        if isinstance(exc, SafeRetryError):
-            cause = str(exc)
-        elif is_instance(exc, "pydantic_core", "ValidationError"):  # it quotes the app's settings
-            cause = with_reason(type(exc).__name__, exc)
-        else:
-            cause = conceal_logins(f"{type(exc).__name__}: {exc}")
+        cause = str(exc) if isinstance(exc, SafeRetryError) else _without_secrets(exc)
         if place:
             raise ConfigurationError(f"{failure}: {cause} ({place})") from exc
         if isinstance(exc, ImportError | AttributeError):
             cause = f"{exc}: name it as module:variable, from the project's directory"
         raise ConfigurationError(f"{failure}: {cause}") from exc
+
+
+def _without_secrets(error: Any) -> str:
+    """Describe an error of the app's own code, which may quote its settings."""
+    text = str(error)
+    if is_instance(error, "pydantic_core", "ValidationError"):  # its text has the inputs
+        text = "; ".join(
+            f"{'.'.join(map(str, each['loc'])) or error.title}: {each['msg']}"
+            for each in error.errors()
+        )
+    return conceal_logins(f"{type(error).__name__}: {text}")
 
 
 def _place_of(error: Exception) -> str | None:
