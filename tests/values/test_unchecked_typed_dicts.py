@@ -5,7 +5,7 @@ from typing import Annotated, Literal, TypedDict
 
 import pytest
 import typing_extensions
-from bson import ObjectId
+from bson import Decimal128, ObjectId
 
 from saferetry._values.codec import ValueCodec
 from saferetry._values.unchecked import may_be_unchecked
@@ -32,6 +32,10 @@ class Cart(typing_extensions.TypedDict):
     order: Order
 
 
+class Unresolved(TypedDict):
+    _id: "ImportedOnlyForTypeCheckers"  # noqa: F821
+
+
 type Payments = list[dict[str, list[Payment]]]
 type Tree = list[Tree] | Order
 
@@ -40,6 +44,7 @@ type Tree = list[Tree] | Order
     ("annotation", "expected"),
     [
         (Tree, True),
+        (tuple[Order, Decimal128], True),
         (Annotated[Order, {"unhashable": "metadata"}], True),
         (tuple[Order, Payments], False),
         (tuple[Order, Literal[State.PAID]], False),
@@ -73,6 +78,7 @@ def stored_by_0_16(annotation, data):
         ),
         (Order, '{"id":"a","note":null}', {"id": "a", "note": None}),
         (list[Order], '[{"id":"a"}]', [{"id": "a"}]),
+        (Unresolved, '{"_id":1}', {"_id": 1}),
         (Cart, '{"order":{"id":"a"}}', {"order": {"id": "a"}}),
         (Payment, '{"state":"paid"}', {"state": State.PAID}),  # from a newer Python
     ],
@@ -94,9 +100,7 @@ def test_value_of_another_type_must_still_fit():
 
 
 def test_value_of_this_release_must_still_fit_its_type():
-    class Shorter(TypedDict):
-        id: str
-
-    encoded = codec(Order, "value").encode({"id": "a", "note": "x"}, MockClient())
-    with pytest.raises(StoredValueError, match="lacks the stored field 'note'"):
-        codec(Shorter, "value").decode(encoded.plain, encoded.typed)
+    changed = TypedDict("Payment", {"currency": str})  # noqa: UP013 - under the same name
+    encoded = codec(Payment, "value").encode({"state": State.PAID}, MockClient())
+    with pytest.raises(StoredValueError, match="'currency' is missing"):
+        codec(changed, "value").decode(encoded.plain, encoded.typed)
