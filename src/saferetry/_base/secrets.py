@@ -15,8 +15,9 @@ from saferetry._base.tracebacks import chain_of
 _KAFKA_LOGIN = re.compile(r"^(sasl|ssl|https)[._]|password|secret|user\.info")
 # A URI with a login, or with options such as `tlsCertificateKeyFilePassword`.
 _URI_WITH_SECRETS = re.compile(r"://.*[@=].*", re.DOTALL)
-# Within a text, the login of a URL or its query, which may hold a token.
-_LOGIN_OR_QUERY = re.compile(r"(?<=://)\S+(?=@)|(?<=\?)\S+=\S*")
+# The parts of a URL within a text. A query may hold a token.
+_URL_LOGIN = re.compile(r"(?<=://)\S+(?=@)")
+_URL_QUERY = re.compile(r"(?<=\?)\S+=\S*")
 
 
 class Secret(str):
@@ -52,7 +53,8 @@ def conceal_uris(text: str, arguments: Iterable[str]) -> str:
 
 def conceal_logins(text: str) -> str:
     """Return an application's error text without the logins and queries of the URLs in it."""
-    return _LOGIN_OR_QUERY.sub("<secret>", text)
+    # The query comes first, because an `@` in it would pass for the end of a login.
+    return _URL_LOGIN.sub("<secret>", _URL_QUERY.sub("<secret>", text))
 
 
 def handles_secrets[**P, T](function: Callable[P, T]) -> Callable[P, T]:

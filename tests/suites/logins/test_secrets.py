@@ -140,6 +140,7 @@ def test_a_worker_that_gets_a_uri_for_its_app_does_not_log_it(project):
         (f"amqp://shop:a/b@{PASSWORD}@queue", "amqp://<secret>@queue"),
         (f"https://vault/v1/shop?token={PASSWORD}", "https://vault/v1/shop?<secret>"),
         ("https://vault:8200/v1/shop", "https://vault:8200/v1/shop"),
+        (f"https://vault/?user=ops@shop&token={PASSWORD}", "https://vault/?<secret>"),
         (f"https://dG9r/{PASSWORD}@git/shop", "https://<secret>@git/shop"),
     ],
 )
