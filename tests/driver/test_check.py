@@ -17,6 +17,8 @@ PYPROJECT = Path(__file__).parents[2] / "pyproject.toml"
 
 # Names of saferetry's own that PyMongo happens to use too.
 COINCIDENCES = {"_id", "_start"}
+# It is only assigned, which does nothing before PyMongo 4.21. `test_uwsgi.py` checks its effect.
+OPTIONAL = {"_create_condition"}
 
 
 def test_missing_driver_attribute_is_reported_with_the_pymongo_version(
@@ -90,7 +92,7 @@ def test_tables_have_every_private_name_that_saferetry_shares_with_the_driver() 
     text = " ".join(f"{path} {names}" for table in tables for path, names in table.items())
     listed = set(re.findall(r"\w+", f"{text.replace('{}', '')} {text.replace('{}', 'Async')}"))
     assert "_retry_internal" in used & drivers
-    assert not (used & drivers) - listed - COINCIDENCES
+    assert not (used & drivers) - listed - COINCIDENCES - OPTIONAL
 
 
 @pytest.mark.parametrize("package", ["synchronous", "asynchronous"])
