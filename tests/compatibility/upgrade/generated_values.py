@@ -288,6 +288,8 @@ class Values:
         if self._documents and self._chance(0.3):
             base = self.random.choice(self._documents)
         cls = type(base)(self.random.choice(("Order", "Item")), (base,), namespace)
+        if base is not pydantic.BaseModel:
+            cls._document_settings = base.get_settings()  # which Beanie lets no subclass inherit
         extra = self.kind(0)
 
         def draw():
