@@ -148,6 +148,10 @@ class Run(ABC):
         return self.finish()
 
     def begin_with_an_outage(self) -> None:
+        self.begin_with_a_failed_call()
+        self.wait_until_acknowledged()
+
+    def begin_with_a_failed_call(self) -> None:
         """Kill MongoDB under the first consumer, until a call has used up its budget."""
         with self.short_budget():
             self.begin()
@@ -155,7 +159,6 @@ class Run(ABC):
         with self.outage():
             self.produce()
             self.wait_until_a_call_raises()
-        self.wait_until_acknowledged()
 
     def lose_replies(self) -> None:
         """Drop replies to an insert and to a commit, after the server has run them."""

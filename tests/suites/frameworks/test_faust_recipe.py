@@ -1,9 +1,11 @@
 """The recipe for Faust, on Apache Kafka."""
 
+import re
+
 import pytest
 
 from tests.suites.frameworks.kafka_run import ROLLED_BACK, SESSION, KafkaRun
-from tests.suites.frameworks.proof import edited, recipe
+from tests.suites.frameworks.proof import ROUND, edited, recipe
 
 pytestmark = [pytest.mark.framework, pytest.mark.apache_kafka]
 
@@ -35,10 +37,14 @@ def test_faust_applies_each_message_once(site, kafka):
         assert not run.meet_all_faults()
 
 
-def test_an_error_that_leaves_the_loop_loses_its_message(site, kafka):
-    with FaustRun(edited(PROGRAM, {"os._exit(1)": "raise"}), site, kafka) as run:
-        run.begin_with_an_outage()
-        assert run.finish().missing
+def test_an_error_that_leaves_the_loop_skips_its_message(site, kafka):
+    leave = "logging.error('failed item %s', json.loads(event.message.value)['item']); raise"
+    with FaustRun(edited(PROGRAM, {"os._exit(1)": leave}), site, kafka) as run:
+        run.begin_with_a_failed_call()
+        run.wait_for("a later order", lambda: len(run.stored()) > ROUND)
+        [member] = run.fleet.members
+        failed = re.findall(r"failed item (\d+)", run.log(member))
+        assert failed[0] not in run.stored()
 
 
 def test_default_processing_guarantee_applies_a_message_that_was_rolled_back(site, kafka):
