@@ -5,6 +5,7 @@ It is loaded beside `plugin.py`, whose hook has swapped the clients by the time 
 
 from __future__ import annotations
 
+import annotationlib
 import importlib
 import os
 import sys
@@ -23,10 +24,24 @@ def pytest_load_initial_conftests() -> None:
     os.environ.update(TEST_MONGO_URI=_URI, TEST_MONGO_MODE="replicaSet")  # for ODMantic
     connection = importlib.import_module("mongoengine.connection")
     vars(connection).update(DEFAULT_HOST=_SERVER[0], DEFAULT_PORT=_SERVER[1])
+    _give_odmantic_its_annotations()
     if pymongo.MongoClient.__module__.startswith("saferetry"):
         _install_patches()
     elif "saferetry" in sys.modules:
         raise pytest.UsageError("the baseline has imported saferetry, so it proves nothing")
+
+
+def _give_odmantic_its_annotations() -> None:
+    """ODMantic 1.1 looks for them in a class's namespace, which lacks them from Python 3.14 on."""
+    metaclass = importlib.import_module("odmantic.model").BaseModelMetaclass
+    validate = metaclass.__validate_cls_namespace__
+
+    def validate_with_annotations(name, namespace):
+        if annotate := annotationlib.get_annotate_from_class_namespace(namespace):
+            namespace["__annotations__"] = annotate(annotationlib.Format.VALUE)
+        return validate(name, namespace)
+
+    metaclass.__validate_cls_namespace__ = staticmethod(validate_with_annotations)
 
 
 def _refuse_other_servers(event: str, arguments: tuple[object, ...]) -> None:
