@@ -59,6 +59,7 @@ def uri(mongod, database_name):
     return mongod.uri.replace("/?", f"/{database_name}?")
 
 
+@pytest.mark.django_backend
 def test_frameworks_under_xdist(tmp_path, uri):
     shutil.copy(WEB_CASES, tmp_path)
     run = run_pytest(tmp_path, *OPTION, "-pxdist.plugin", "-n2", WEB_CASES.name, MONGODB_URI=uri)

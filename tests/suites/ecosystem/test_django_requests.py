@@ -61,6 +61,7 @@ class Post(models.Model):
 """
 
 
+@pytest.mark.django_backend
 def test_handlers_that_take_a_request_or_a_model(shop, tmp_path):
     (tmp_path / "settings.py").write_text(SETTINGS)
     (tmp_path / "forum").mkdir()

@@ -124,6 +124,7 @@ async def test_flask_pymongo(shop: Shop) -> None:
             recipe.mongo.db.orders.find_one_or_404({"item": "pen"})
 
 
+@pytest.mark.django_backend
 def test_django(shop: Shop, tmp_path: Path) -> None:
     """In a process of its own, because Django's settings are global."""
     shutil.copy(Path(__file__).with_name("django_cases.py"), tmp_path)

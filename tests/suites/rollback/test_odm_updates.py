@@ -17,7 +17,9 @@ pytestmark = [
     sync_only,
     pytest.mark.slow,  # starts a replica set of three, or restarts a server
 ]
-odms = pytest.mark.parametrize("odm", ["django", "mongoengine"])
+odms = pytest.mark.parametrize(
+    "odm", [pytest.param("django", marks=pytest.mark.django_backend), "mongoengine"]
+)
 
 
 @pytest.fixture(scope="module")
@@ -52,6 +54,7 @@ def lossy(site, open_proxies):
     return open_proxies.enter_context(Proxy(site.servers.primary.port))
 
 
+@pytest.mark.django_backend
 def test_django_survives_lost_replies(site, lossy):
     with program(site, "django", lossy.uri()) as call:
         for count, name in enumerate(["increment", "increment if", "save"], 1):
