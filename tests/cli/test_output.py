@@ -30,3 +30,20 @@ def test_a_wide_table_is_folded_without_losing_anything(capsys):
 def test_a_column_that_may_be_shortened_gives_way_first(capsys):
     output.table(["ORIGIN", "KEY"], [["o" * 60, "k" * 100]], shorten="KEY")
     assert capsys.readouterr().out.splitlines()[1:] == [f"{'o' * 60}  {'k' * 15}..."]
+
+
+def test_a_long_value_continues_below_itself_and_a_long_word_begins_a_line(capsys):
+    output.fields({"id": 7, "error": f"{'no price ' * 9}{'x' * 80} at all"}, label_width=6)
+    assert capsys.readouterr().out.splitlines() == [
+        "id      7",
+        f"error   {'no price ' * 7}no price",
+        "        no price",
+        f"        {'x' * 72}",
+        f"        {'x' * 8} at all",
+    ]
+
+
+def test_details_follow_the_last_line_of_their_row(capsys):
+    output.table(["A", "B"], [[1, "x" * 80], [2, "y"], [3, "z"]], details=["first", None, "third"])
+    lines = ["A  B", f"1  {'x' * 77}", "   xxx", "  first", "2  y", "3  z", "  third"]
+    assert capsys.readouterr().out.splitlines() == lines
