@@ -1,4 +1,8 @@
-"""The printed migration turns the markers that `handler` has stored into idempotency records."""
+"""The printed migration turns the markers that `handler` has stored into idempotency records.
+
+`release_0_1.json` and `release_0_15.json` hold the results and the documents of `program_0_1` on
+the first and the last release with `handler`, under SAFERETRY_GROUP=billing and SAFERETRY_EPOCH=2.
+"""
 
 import asyncio
 import datetime as dt
@@ -6,6 +10,7 @@ import re
 import textwrap
 
 import pytest
+from bson import json_util
 
 from saferetry import App, AsyncMongoClient, MongoClient
 from saferetry.testing import make_message
@@ -110,27 +115,23 @@ def database(uri):
         yield app.client.get_database()
 
 
+def restore(name, database):
+    """Restore the documents of a recording, and return its program's results."""
+    recording = json_util.loads((releases.HERE / f"{name}.json").read_text(encoding="utf-8"))
+    for collection, documents in recording["collections"].items():
+        database[collection].insert_many(documents)
+    return recording["results"]
+
+
 @pytest.fixture
 def recorded(database):
-    """Restore what release 0.1 has stored, and return its program's results."""
-    fixture = releases.load_fixture()
-    for name, documents in fixture["collections"].items():
-        database[name].insert_many(documents)
-    return fixture["results"]
+    return restore("release_0_1", database)
 
 
-@pytest.fixture(
-    params=[
-        "recorded",
-        pytest.param("0.1", marks=pytest.mark.history),
-        pytest.param("0.15", marks=pytest.mark.history),
-    ]
-)
-def results(request, database, uri, tmp_path):
+@pytest.fixture(params=["release_0_1", "release_0_15"])
+def results(request, database):
     """The results of a program with `handler`, whose markers are in the database."""
-    if request.param == "recorded":
-        return request.getfixturevalue("recorded")
-    return releases.run_program_0_1(uri, releases.extract(request.param, tmp_path))
+    return restore(request.param, database)
 
 
 def test_finished_work_is_not_repeated_and_keeps_its_result(results, database, uri):

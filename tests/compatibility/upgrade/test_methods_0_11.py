@@ -1,10 +1,10 @@
-"""The records that release 0.11 has stored for methods are honoured."""
+"""The records that release 0.11 has stored for methods are honoured.
 
-import pytest
+They come from the program below, as `sinks.py` with the arguments `URI 0.11 2`.
+"""
 
+from tests.compatibility import fixtures
 from tests.compatibility.upgrade import releases
-
-pytestmark = pytest.mark.history
 
 PROGRAM = """
 import sys
@@ -60,14 +60,16 @@ for offset in range(int(count)):
 """
 
 
-def test_what_the_release_has_done_is_skipped(uri, admin, database_name, tmp_path):
-    sources = {"0.11": releases.extract("0.11", tmp_path), "current": releases.CURRENT}
+def test_what_the_release_has_done_is_skipped(mongod, admin, tmp_path, request):
+    database = admin["methods"]  # the records name it
+    request.addfinalizer(lambda: admin.drop_database(database))
+    uri = f"mongodb://127.0.0.1:{mongod.port}/{database.name}?directConnection=true"
+    database.saferetry_records.insert_many(fixtures.load("methods_0_11")["saferetry_records"])
     script = tmp_path / "sinks.py"
     script.write_text(PROGRAM)
-    effects = admin[database_name].effects
 
-    for name, count in [("0.11", 2), ("current", 4)]:
-        releases.python(str(script), uri, name, str(count), source=sources[name])
+    releases.python(str(script), uri, "current", "4")
 
-        totals = effects.aggregate([{"$sortByCount": "$by"}])
-        assert [each["count"] for each in totals] == [count] * 5
+    # Each of the five methods gets four messages, of which the release has processed two.
+    totals = database.effects.aggregate([{"$sortByCount": "$by"}])
+    assert [each["count"] for each in totals] == [2] * 5
