@@ -12,7 +12,7 @@ The share under locks is the part of the client's CPU time between sending a tra
 write and the reply to its commit. It comes from further rounds, on a client with a listener.
 
 `--rows poll-models --profile 20` profiles one row.
-To measure another release, give its commit to `make run`, as in `COMMIT=3b2876e6`.
+To measure another release, give its commit to `make run`, as in `COMMIT=48eee60b`.
 """
 
 from __future__ import annotations

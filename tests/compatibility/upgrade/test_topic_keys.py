@@ -1,4 +1,4 @@
-"""A topic with `key=` works beside a worker of 0.16 that has a nested `@app.once` of its name."""
+"""A topic with `key=` works beside the last release's nested `@app.once` of its name."""
 
 import json
 from concurrent.futures import ThreadPoolExecutor
@@ -38,7 +38,7 @@ def write(payment):
     db.ledger.insert_one({"id": payment.id, "release": release})
 
 
-if release == "0.16":
+if release == "last":
 
     @app.once(key="payment.id")
     def book(payment: Payment) -> RESULT:
@@ -73,7 +73,7 @@ print(json.dumps([type(letter.exception).__name__ for letter in letters]))
     ("result", "returned"), [("None", "None"), ("Receipt", "Receipt(id=payment.id)")]
 )
 def test_no_key_takes_effect_twice(uri, admin, database_name, tmp_path, result, returned):
-    sources = {"0.16": releases.extract("0.16", tmp_path), "current": releases.CURRENT}
+    sources = {"last": releases.extract(releases.LAST, tmp_path), "current": releases.CURRENT}
     script = tmp_path / "billing.py"
     script.write_text(PROGRAM.replace("RESULT", result).replace("RETURNED", returned))
     ledger = admin[database_name].create_collection("ledger")
@@ -82,12 +82,12 @@ def test_no_key_takes_effect_twice(uri, admin, database_name, tmp_path, result, 
         arguments = (uri, release, *map(str, arguments))
         return json.loads(releases.python(str(script), *arguments, source=sources[release]))
 
-    assert consume("0.16", 0, 0, 4, 1) == []
+    assert consume("last", 0, 0, 4, 1) == []
     assert consume("current", 0, 2, 8, 1) == []
     with ThreadPoolExecutor() as pool:
-        old = pool.submit(consume, "0.16", 0, 6, 40, 2)
+        old = pool.submit(consume, "last", 0, 6, 40, 2)
         assert consume("current", 1, 6, 40, 2) == []
     assert old.result() == []
     assert sorted(row["id"] for row in ledger.find()) == sorted(f"p{each}" for each in range(40))
-    assert ledger.distinct("release", {"id": {"$in": ["p2", "p3"]}}) == ["0.16"]
+    assert ledger.distinct("release", {"id": {"$in": ["p2", "p3"]}}) == ["last"]
     assert ledger.distinct("release", {"id": {"$in": ["p6", "p7"]}}) == ["current"]
