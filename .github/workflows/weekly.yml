@@ -58,8 +58,8 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - {python: "3.14", make: test test-slow test-kafka docs}
-          - {python: "3.15", make: test test-slow}
+          - {python: "3.15", make: test test-slow test-kafka docs}
+          - {python: "3.14", make: test test-slow}
     steps:
       - uses: actions/checkout@v5
         with:

@@ -1,6 +1,6 @@
 """State that threads share without a lock stays usable while another thread changes it.
 
-Only free-threaded Python can interrupt `tuple(a_set)`; the long suite `newest-pythons` has one.
+Only free-threaded Python can interrupt `tuple(a_set)`; the long suite `free-threaded` has one.
 """
 
 from __future__ import annotations
