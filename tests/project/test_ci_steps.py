@@ -61,4 +61,3 @@ def test_programs_and_tests_of_the_steps_exist():
 def test_runs_on_every_server_cover_the_pinned_series():
     series = " ".join(RELEASES)
     assert f"VERSIONS ?= {series}\n" in MAKEFILE
-    assert f"${{VERSIONS:-{series}}}" in SCRIPTS

@@ -81,7 +81,6 @@ def _print_summary(campaign: Campaign, reports: list[Report], minutes: float) ->
     print(f"  excused errors: {_format_counts(excused) or 'none'}")
     missing_keys = sum(proxy.missing_keys for proxy in campaign.deployment.proxies)
     print(f"  replies with KeyNotFound: {missing_keys}")
-    # A single line, because the long suite `campaign-long` shows the last line of each run.
     print(
         f"MongoDB {campaign.server_version}, {campaign.deployment.name}, "
         f"PyMongo {pymongo.version}: "

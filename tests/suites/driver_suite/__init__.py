@@ -1,1 +1,1 @@
-"""PyMongo's own test suite, run with saferetry's clients: `make long-suites STEPS=driver-suite`."""
+"""PyMongo's own test suite, run with saferetry's clients: `make release-check STEPS=driver-suite`."""

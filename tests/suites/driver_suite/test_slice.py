@@ -1,4 +1,4 @@
-"""The most relevant files of PyMongo's test suite. The long suite `driver-suite` runs them all."""
+"""The most relevant files of PyMongo's test suite. The step `driver-suite` runs them all."""
 
 from __future__ import annotations
 
