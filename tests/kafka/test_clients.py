@@ -153,3 +153,9 @@ def test_an_unknown_setting_is_named(role):
 def test_an_unknown_offset_reset_is_refused():
     with pytest.raises(ConfigurationError, match="earliest, latest or error, not 'first'"):
         KafkaConfig("shop", {**SERVERS, "auto.offset.reset": "first"})
+
+
+def test_librdkafka_that_can_skip_a_message_is_refused(monkeypatch):
+    monkeypatch.setattr(clients, "libversion", lambda: ("2.13.0", 0x020D00FF))
+    with pytest.raises(ConfigurationError, match="2.13.0 can skip.*install confluent-kafka 2.13.2"):
+        effective("group_consumer", {})
