@@ -1,1 +1,1 @@
-"""PyMongo's own test suite, run with saferetry's clients: `make release-check STEPS=driver-suite`."""
+"""PyMongo's own tests, run with saferetry's clients: `make release-check STEPS=driver-suite`."""
