@@ -1,19 +1,36 @@
-"""The stage that stores the keys of topics finishes its own work."""
+"""The keys that a topic of 0.17 or a later release has used stay used, and still tell other work from a duplicate."""
 
-from saferetry import MongoClient
-from tests.compatibility import handlers_0_17, stages_0_17
+import pytest
+
+from saferetry.errors import KeyReusedError
+from saferetry.testing import feed, make_message
+from tests.compatibility import handlers_0_17 as service
+from tests.compatibility.harness.record_fixtures import database, no_executions_yet
+from tests.compatibility.harness.release import each_release_since
+
+__all__ = ["database", "no_executions_yet"]
+
+release = each_release_since("0.17")
+
+OTHER_PAYMENT = service.new_payment(sent_at=1).model_copy(update={"cents": 501})
 
 
-def test_duplicates_of_the_stored_payments_are_skipped(mongod, admin, database_name, monkeypatch):
-    monkeypatch.setattr(handlers_0_17, "DATABASE", database_name)
-    monkeypatch.setattr(handlers_0_17, "executions", [])
-    monkeypatch.setattr(handlers_0_17.app, "_database", database_name)
-    database = admin[database_name]
-    with MongoClient(mongod.uri) as client:
-        stages_0_17.connect(client)
-        stages_0_17.leave_work(database, broker=None, uri=None)
-        for _ in range(2):
-            assert [call() for call in stages_0_17.CALLS.values()] == ["p1"]
-        stages_0_17.finish_work(database, broker=None)
-    stages_0_17.assert_finished(database, read=None)
-    assert database.saferetry_records.count_documents({}) == 3
+@pytest.mark.parametrize("sent_at", [2, 1], ids=["equal in what is compared", "identical"])
+def test_duplicates_of_the_stored_payments_are_skipped(sent_at):
+    service.send_payments(sent_at)
+    assert service.invoice(service.new_payment(sent_at)) == "p1"
+    assert service.executions == []
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        pytest.param(lambda: feed(service.app, "payments", OTHER_PAYMENT), id="paths of a topic"),
+        pytest.param(lambda: feed(service.app, "refunds", make_message(OTHER_PAYMENT, key="a", headers={"id": "r1"})), id="function"),
+        pytest.param(lambda: service.invoice(OTHER_PAYMENT), id="paths of a call"),
+    ],
+)
+def test_different_work_under_a_stored_key_is_refused(call):
+    with pytest.raises(KeyReusedError):
+        call()
+    assert service.executions == []

@@ -13,10 +13,10 @@ def kafka(release):
 
     The module's tests share it: put those that only read first, and let only one produce to each topic.
     """
-    (topic,) = release.hooks("DEAD_LETTERS")
     with Broker(dedicated=True) as broker:
         release.create_topics(broker)
         for letter in release.load()["dead_letters"]:
+            topic = letter.get("topic", consumer_0_4.DEAD_LETTERS)  # the only one up to 0.16
             headers = dict(letter["headers"])
             broker.produce(topic, letter["value"], key=letter["key"], headers=headers)
         yield broker

@@ -44,10 +44,10 @@ def record_api(release, source, uri, broker):
 def record_data(release, source, uri, broker):
     release.create_topics(broker)
     data = release.run_stage("begin", uri, broker.address, PYTHONPATH=source, **_VARIABLES)
-    (dead_letters,) = release.hooks("DEAD_LETTERS")
     data["dead_letters"] = [
-        {"key": letter.key(), "value": letter.value(), "headers": letter.headers()}
-        for letter in read_to_end(broker, dead_letters)
+        {"topic": topic, "key": letter.key(), "value": letter.value(), "headers": letter.headers()}
+        for topic in release.hooks("DEAD_LETTERS")
+        for letter in read_to_end(broker, topic)
     ]
     with MongoClient(uri) as client:
         database = client[DATABASE]

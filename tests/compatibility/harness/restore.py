@@ -17,6 +17,8 @@ def restored(stored, admin, broker=None):
     if broker is None:
         del stored["saferetry_progress"]
     else:
+        # The offsets of `feed` belong to no broker.
+        stored["saferetry_progress"] = [each for each in stored["saferetry_progress"] if each.get("cluster") != "saferetry.testing"]
         _adopt_cluster(stored, broker)
         _adopt_topics(stored["saferetry_progress"], broker)
         _adopt_messages(stored["saferetry_progress"], broker)
