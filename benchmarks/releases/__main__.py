@@ -8,10 +8,9 @@ The rows time these programs, with a sync and an async client on loopback:
 - `update_many`: one call outside a handler. Plain PyMongo makes the same call.
 - Result: an `@app.once` call that inserts an order and returns the value. Plain PyMongo inserts the
   order and a record with the value in `with_transaction`.
-- Once: such a call with an event as its argument. A release before 0.17 gets neither `same` nor
-  `keep_days`, and so compares the whole event.
+- Once: such a call with an event as its argument.
 - Callbacks: such a call with `best_effort_on_commit`, each of whose callbacks increments a counter.
-  On plain PyMongo and before 0.17, the caller does that afterwards.
+  On plain PyMongo, the caller does that afterwards.
 - `publish`, record a call: such a call, which stores one message or one after-commit call while no
   worker runs. Plain PyMongo also inserts the value into an outbox, without any checks.
 - Make a call: a worker's time from one call of its backlog to the next. Plain PyMongo claims a
@@ -20,8 +19,8 @@ The rows time these programs, with a sync and an async client on loopback:
   the last insert returns. Plain PyMongo polls, validates and inserts without a transaction.
 - Shared, keyed: the same until the last commit. Shared means `max_batch_size=100`, and buffered
   `buffer_writes`. A message that fails does so after its insert, and goes to `on_failure`. Plain
-  PyMongo ignores that failure. Neither it nor a release before 0.17 has keys, so those ratios
-  include the whole price of `key=`. No message is a duplicate.
+  PyMongo ignores that failure. It has no keys, so its ratios include the whole price of `key=`.
+  No message is a duplicate.
 
 A line of an order has a `Decimal` and a float. Only models are annotated. The topics' rows include
 the producer's time, which is the same for all contenders.

@@ -35,8 +35,6 @@ _ID_HEADER = "event-id"
 _PRODUCTS = 1_000
 _TIMEOUT = 60.0  # seconds
 _POLL_TIMEOUT = 0.01  # seconds
-# Such a release has no keys for topics, no paths in `same`, no `keep_days` and no callbacks.
-_PREDATES_0_17 = not hasattr(saferetry, "best_effort_on_commit")
 
 
 @dataclasses.dataclass(frozen=True)
@@ -142,13 +140,11 @@ def return_result(setting: Setting, result: object) -> Iterator[Round]:
 
 @contextmanager
 def call_with_event(setting: Setting, order: inputs.Order, **options: object) -> Iterator[Round]:
-    """Call a handler that is keyed by its event's ID, with the options from 0.17 on."""
+    """Call a handler that is keyed by its event's ID, with these options."""
     if setting.runtime.is_plain:
         call = _by_hand(setting)
         yield _round_of(setting.runtime, lambda number: call(inputs.event(number, order).id))
         return
-    if _PREDATES_0_17:
-        options = {}
     orders = setting.database.orders
     function = setting.runtime.function(
         lambda event: [partial(orders.insert_one, {"_id": event.id})]
@@ -164,8 +160,6 @@ def count_on_commit(setting: Setting, callbacks: int) -> Iterator[Round]:
     increments = [partial(next, count())] * callbacks
     if runtime.is_plain:
         call = _by_hand(setting)
-    elif _PREDATES_0_17:
-        call = _handler(setting, setting.create_app())
     else:
         effects = [partial(saferetry.best_effort_on_commit, each) for each in increments]
         call = _handler(setting, setting.create_app(), *effects)
@@ -356,7 +350,7 @@ def consume_events(
         _wait_for(is_done, worker)
         return _between(start, _now())
 
-    if same is not None and not _PREDATES_0_17:
+    if same is not None:
         key = saferetry.header(_ID_HEADER) if key_in_header else "argument.id"
         options.update(key=key, same=same)
     if has_failure:

@@ -10,7 +10,7 @@ from tests.support.broker import Process
 from tests.support.shop import consumer_settings
 
 PARTITIONS = 4
-_PATIENCE = 180  # seconds; 0.2 waits for the server to expire a newer member's transaction
+_PATIENCE = 180  # seconds
 
 
 def roll_up_and_back(release, role, shop, uri, folder):

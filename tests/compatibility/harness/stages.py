@@ -4,7 +4,7 @@ A stage runs in a process of its own, on that release or on this one. So neither
 a module `stages_0_N` may import `tests.support`. Those modules define any of these names, each
 for what was new in their release:
 
-    DEAD_LETTERS                      the topic whose letters are recorded; only the first module
+    DEAD_LETTERS                      a topic whose letters are recorded
     create_topics(broker)             creates topics, and the messages that `leave_work` consumes
     connect(client)                   gives the apps a client
     CALLS                             calls of idempotent handlers, by name
@@ -16,11 +16,10 @@ for what was new in their release:
 """
 
 import asyncio
-import importlib
 import io
 import json
 import math
-from contextlib import nullcontext, redirect_stdout
+from contextlib import redirect_stdout
 from types import SimpleNamespace
 from unittest import mock
 
@@ -78,17 +77,9 @@ def run_commands(release, uri, kafka):
     commands = {}
     for commands_of_stage in release.hooks("commands"):
         commands |= commands_of_stage(uri, kafka)
-    with _nothing_overdue():
+    # The reports must not depend on how long ago the documents were stored.
+    with mock.patch("saferetry._health.problems._OVERDUE", math.inf):
         return [{"name": name, **reports_0_4.run(arguments)} for name, arguments in commands.items()]
-
-
-def _nothing_overdue():
-    """Return a context in which reports do not depend on how long ago the documents were stored."""
-    try:
-        problems = importlib.import_module("saferetry._health.problems")
-    except ImportError:  # releases before 0.5 have no such module
-        return nullcontext()
-    return mock.patch.object(problems, "_OVERDUE", math.inf)
 
 
 def _make_calls(release, uri):

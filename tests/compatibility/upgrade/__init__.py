@@ -1,1 +1,1 @@
-"""Programs and data of earlier releases, and upgrades with those releases running."""
+"""Programs and data of earlier releases, and upgrades with the last release running."""

@@ -84,14 +84,10 @@ class Values:
     Args:
         seed: decides everything.
         documents: base classes of ODMs, from which some of the models inherit.
-
-    Attributes:
-        has_unstorable_scalar: whether a lone surrogate or a huge integer has been drawn.
     """
 
     def __init__(self, seed, documents=()):
         self.random = Random(seed)
-        self.has_unstorable_scalar = False
         self._documents = documents
         self._oddness = self.random.choice((0, 0, 0.03, 0.15))
 
@@ -176,10 +172,6 @@ class Values:
     def _odd(self):
         """Draw what is refused somewhere, or needs a copy."""
 
-        def unstorable(value):
-            self.has_unstorable_scalar = True
-            return value
-
         def cycle():
             items = []
             items.append({"again": items})
@@ -193,8 +185,8 @@ class Values:
 
         return self.random.choice(
             (
-                self._one_of(str, ("\ud800",), unstorable),
-                self._one_of(int, (2**63, -(10**30)), unstorable),
+                self._one_of(str, ("\ud800",)),
+                self._one_of(int, (2**63, -(10**30))),
                 self._one_of(Any, (b"ab",), bytearray),
                 self._one_of(Any, (30, 197, 198, 199, 200, 201), nested),
                 Kind(Any, lambda: {"a\0": 1}),

@@ -2,7 +2,6 @@
 
 import os
 import subprocess
-import sys
 
 import pytest
 
@@ -17,7 +16,7 @@ def test_a_benchmark_finds_its_servers_beside_the_last_release(tmp_path):
     target = f".out/commit-{releases.COMMITS[releases.LAST]}/src"
     (tmp_path / "src").symlink_to(ROOT / "src")
     subprocess.run(
-        ["make", "--file", ROOT / "Makefile", f"VENV={sys.prefix}", target],
+        ["make", "--file", ROOT / "Makefile", target],
         cwd=tmp_path,
         env={**os.environ, "GIT_DIR": str(ROOT / ".git")},
         check=True,

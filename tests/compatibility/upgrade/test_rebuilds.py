@@ -1,4 +1,4 @@
-"""Beside the last release, a rebuild may lack a redriven message, but never gets it twice."""
+"""A rebuild gets a redriven message once, whichever of its steps the last release takes."""
 
 import json
 
@@ -23,10 +23,8 @@ def add(message):
 MAIN = "from saferetry._cli.main import main; main()"
 
 
-@pytest.mark.parametrize(
-    ("old_step", "state"), [("redrive", "waiting"), ("seek", "redriven"), ("failure", "redriven")]
-)
-def test_one_step_of_a_rebuild_is_the_last_releases(shop, cli, uri, tmp_path, old_step, state):
+@pytest.mark.parametrize("old_step", ["redrive", "seek", "failure"])
+def test_one_step_of_a_rebuild_is_the_last_releases(shop, cli, uri, tmp_path, old_step):
     source = releases.extract(releases.LAST, tmp_path)
     (tmp_path / "service.py").write_text(SERVICE)
     app = shop.app()
@@ -50,7 +48,7 @@ def test_one_step_of_a_rebuild_is_the_last_releases(shop, cli, uri, tmp_path, ol
     shop.db.effects.delete_many({})
     run("seek", "seek", shop.name, "--from", "earliest")
     run("failure", *skip)
-    assert json.loads(cli(app, "dead-letters list", "--json").stdout)["state"] == state
+    assert json.loads(cli(app, "dead-letters list", "--json").stdout)["state"] == "waiting"
     for step in old_step, None:
         run(step, "dead-letters redrive")
-    assert shop.effects == (["0"] if state == "waiting" else [])
+    assert shop.effects == ["0"]

@@ -9,7 +9,7 @@ A failure makes a redriven message wait again only if
 3. the redrive has preceded the seek, by MongoDB's clock. The first two do not show that, because a
    redrive may have been under way during the seek, or have taken an unverified message after it.
 
-A seek of release 0.16 stores no time, so the message stays redriven.
+A seek of a release up to 0.16 has stored no time, so after it the message stays redriven.
 """
 
 from __future__ import annotations
