@@ -8,14 +8,18 @@ from contextvars import Context
 
 import pytest
 
-from saferetry import outside_transaction
+from saferetry import events, outside_transaction
+from saferetry._consumer.processing.execution import BatchExecutor
+from saferetry._consumer.processing.partition import Partition
 from saferetry.errors import KeyReusedError
+from saferetry.testing._consumer import _EagerPartition
 from tests.consumer.keyed import each_mode, ledger, mode, payment
+from tests.runtime.telemetry import finished_spans
 from tests.support import PATIENCE
 from tests.support.driving import done
 from tests.support.service import replay_disabled, whole_batches
 
-__all__ = ["ledger", "mode", "replay_disabled", "whole_batches"]
+__all__ = ["finished_spans", "ledger", "mode", "replay_disabled", "whole_batches"]
 
 pytestmark = pytest.mark.usefixtures("whole_batches")
 
@@ -165,6 +169,45 @@ async def test_lost_race_costs_one_rerun_and_logs_no_key(ledger, service, caplog
     assert concerns == ["majority", "majority", "linearizable", "majority"]
     assert "again" in caplog.text
     assert "example.com" not in caplog.text
+
+
+@each_mode
+@pytest.mark.parametrize("ids", ["abc", "a"])
+async def test_slow_batch_that_loses_a_race_goes_on_at_once(
+    ledger, monkeypatch, caplog, finished_spans, ids
+):
+    caplog.set_level(logging.DEBUG, "saferetry")
+    ledger.define()
+    await ledger.feed(payment("warm-up"))
+    # Any batch counts as slow, and another partition needs its worker.
+    monkeypatch.setattr("saferetry._consumer.processing.partition.PATIENCE", -1)
+    monkeypatch.setattr(BatchExecutor, "_may_rerun", lambda *_: False)
+    monkeypatch.setattr(_EagerPartition, "_pause_after", Partition._pause_after)
+    let_rival_overtake(ledger, payment("a", partition=1))
+    emitted = []
+    stop = events.listen(emitted.append)
+    try:
+        assert await ledger.feed(*map(payment, ids)) == []
+    finally:
+        stop()
+    assert ledger.events["paused"] == 0
+    assert ledger.rows == ledger.keys == [*ids, "warm-up"]
+    spans = [span.to_json() for span in finished_spans()]
+    assert "AlreadyCompleted" not in f"{caplog.text} {emitted} {spans}"
+
+
+@pytest.mark.parametrize("mode", ["list", "single"])
+async def test_lost_race_has_no_backoff_and_is_reported_as_a_conflict(ledger, monkeypatch, caplog):
+    caplog.set_level(logging.DEBUG, "saferetry")
+    backoffs = []
+    monkeypatch.setattr(BatchExecutor, "_back_off", lambda *arguments: backoffs.append(arguments))
+    ledger.define()
+    await ledger.feed(payment("warm-up"))
+    let_rival_overtake(ledger, payment("a", partition=1))
+    await ledger.feed(payment("a"), payment("b"))
+    assert not backoffs
+    assert "OperationFailure" in caplog.text
+    assert "AlreadyCompleted" not in caplog.text
 
 
 @each_mode
