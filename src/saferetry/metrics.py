@@ -67,13 +67,13 @@ _GAUGES = (
     ),
     _Gauge(
         "saferetry.outbox.items",
-        "Messages, calls and parked calls in the outbox",
+        "Messages, calls, parked calls and scheduled timers in the outbox",
         ("app", "kind"),
         health.outbox_items,
     ),
     _Gauge(
         "saferetry.outbox.oldest",
-        "Age of the oldest item in the outbox that is not parked",
+        "Age of the oldest item in the outbox that is neither parked nor scheduled",
         ("app",),
         health.outbox_ages,
         is_seconds=True,

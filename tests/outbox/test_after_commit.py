@@ -87,7 +87,7 @@ async def test_a_failing_call_is_retried_parked_and_released_with_one_key(servic
         await until(lambda: ("parked", "mail") in kinds)
         (call,) = pending(service, error="ValueError", attempts=len(keys))
         backlog = await done(service.app.backlog())
-        assert backlog == {"messages": 0, "calls": 0, "parked": 1, "oldest": None}
+        assert backlog == {"messages": 0, "calls": 0, "parked": 1, "scheduled": 0, "oldest": None}
         errors.clear()
         assert await done(service.app.retry_parked()) == 1
         await until(lambda: not pending(service))

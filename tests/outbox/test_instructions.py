@@ -102,7 +102,7 @@ async def test_status_410_parks_the_call_until_it_is_released(service, partner, 
         (call,) = pending(service, attempts=1, error="ParkCall")
         assert not {"due", "reason"} & call.keys()
         backlog = await done(service.app.backlog())
-        assert backlog == {"messages": 0, "calls": 0, "parked": 1, "oldest": None}
+        assert backlog == {"messages": 0, "calls": 0, "parked": 1, "scheduled": 0, "oldest": None}
 
         partner.answer = lambda _name: OK
         assert await done(service.app.retry_parked()) == 1

@@ -185,6 +185,24 @@ async def async_after_commit_calls_are_awaited_for_none() -> None:
     await bill_async(7)  # type: ignore[arg-type]
 
 
+@app.timer
+def look_again(order: str, *, delay: int = 0) -> None:
+    assert_type(look_again.after(60, order, delay=delay), None)
+
+
+@app.timer(name="expiry", retry_for=600)
+async def expire(order: str) -> None:
+    await assert_type(expire.after(timedelta(minutes=15), order), Coroutine[Any, Any, None])
+
+
+async def a_timers_delay_and_arguments_are_checked() -> None:
+    look_again.after(60, 7)  # type: ignore[arg-type]
+    look_again.after(60)  # type: ignore[call-arg]
+    look_again.after("60", "order-7")  # type: ignore[arg-type]
+    look_again("order-7")  # type: ignore[operator]
+    await expire.after(60, 7)  # type: ignore[arg-type]
+
+
 def after_commit_function_with_an_unknown_result_is_not_taken_for_async() -> None:
     assert_type(notify("order-7"), Any)
     assert_type(ship("order-7"), Any)

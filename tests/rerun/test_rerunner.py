@@ -15,7 +15,15 @@ from saferetry import App, events, outside_transaction
 from saferetry._rerun_plugin.findings import Findings
 from saferetry._rerun_plugin.report import summary
 from saferetry.errors import ConfigurationError, TransactionUsageError
-from saferetry.testing import AsyncMockClient, MockClient, deliver_twice, feed_async, make_message
+from saferetry.testing import (
+    AsyncMockClient,
+    MockClient,
+    deliver_twice,
+    drain,
+    feed_async,
+    make_message,
+)
+from tests.outbox.running import committing
 from tests.rerun.running import done, line_of
 from tests.support.service import whole_batches
 
@@ -436,3 +444,19 @@ async def test_a_nested_handler_that_only_reads_is_not_checked(shop, found):
 
     await done(place("k"))
     assert {name for _, name in found().covered} == {"place"}
+
+
+async def test_a_timer_is_rerun_and_takes_effect_once(shop, found):
+    runs = []
+
+    @shop.app.timer
+    @shop.api.function
+    async def expire(items):
+        items.append(2)
+        runs.append(items)
+        await done(shop.db.expired.insert_one({}))
+
+    await committing(shop)(expire.after, 60, [1])
+    await done(drain(shop.app, advance=60))
+    assert (runs, await done(shop.db.expired.count_documents({}))) == ([[1, 2], [1, 2]], 1)
+    assert (shop.app.name, "timer:expire") in found().covered

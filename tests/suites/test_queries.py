@@ -1,6 +1,7 @@
 """No query of saferetry's reads more as its collections grow. MongoDB's profiler sees them all."""
 
 import datetime as dt
+import json
 from uuid import uuid4
 
 import pytest
@@ -9,6 +10,7 @@ from pymongo import WriteConcern
 
 from saferetry import App, MongoClient
 from saferetry._base.steps import run
+from saferetry._health import gauges
 from saferetry._outbox.calls.parked import find_parked
 from saferetry._outbox.relay.lease import Lease
 from saferetry._outbox.relay.pending import PendingMessages
@@ -128,6 +130,33 @@ def test_the_backlog_is_counted_without_reading_it(app, database):
         assert "released: 1." in run_cli("calls", "retry", REFERENCE, "--all", "--yes").stdout
         assert app.retry_parked() == 0
     assert collections_of(operations) == {"outbox"}
+    assert excess(operations, "docsExamined") == []
+
+
+def test_neither_a_claim_nor_a_gauge_reads_the_scheduled_timers(app, database, log, monkeypatch):
+    monkeypatch.setattr(gauges, "is_exported", True)
+    monkeypatch.setattr(gauges, "_MAX_SCHEDULED", 50)
+    expire = app.timer(name="expire")(lambda: None)
+    app.timer(name="fail")(lambda: 1 / 0)
+    app.once(key="key", name="reserve")(lambda key: expire.after(0))("due")
+    due = database.saferetry_outbox.find_one({"delay": 0}, {"_id": False})
+    database.saferetry_outbox.insert_one(due | {"call": {"scheduled": "timer:fail"}})
+    database.saferetry_outbox.insert_many(
+        due | {"app": owner, "call": {"scheduled": name}, "due": FUTURE + dt.timedelta(seconds=n)}
+        for n in range(BALLAST)
+        for owner, name in [("shop", "timer:expire"), ("shop", "timer:gone"), ("other", "timer:x")]
+    )
+    with profiled(database) as operations, running(app):
+        eventually(lambda: gauges.problems() and gauges.outbox_items(), TIMEOUT)
+        wait_for_polls(log, 6)
+        assert gauges.problems()["shop", "unknown_calls"] == 1
+        assert gauges.outbox_items()["shop", "scheduled"] == 2 * 50
+    assert excess(operations, "docsExamined", "keysExamined") == []
+
+    with profiled(database) as operations:
+        report = json.loads(run_cli("status", REFERENCE, "--json").stdout)
+        assert report["outbox"]["scheduled"] == app.backlog()["scheduled"] == 2 * BALLAST
+        assert "timer:fail" in run_cli("calls", "list", REFERENCE).stdout
     assert excess(operations, "docsExamined") == []
 
 

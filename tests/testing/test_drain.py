@@ -39,7 +39,7 @@ async def test_drain_follows_calls_into_further_handlers(shop):
     await done(place("a"))
     backlog = await done(shop.app.backlog())
     assert 0 <= backlog.pop("oldest") < 3_600
-    assert backlog == {"messages": 2, "calls": 1, "parked": 0}
+    assert backlog == {"messages": 2, "calls": 1, "parked": 0, "scheduled": 0}
     assert await done(shop.app.retry_parked()) == 0
     messages = await done(drain(shop.app))
     assert [(each.topic, each.key, each.value, each.headers) for each in messages] == [

@@ -75,7 +75,7 @@ def status(
     - A changed log: `log_truncated`, `messages_deleted`, `other_cluster`.
     - Consumed messages: `message_stuck`, `failure_streak`, `dead_letters`, `lost_letters`.
     - Published messages: `blocked_topic`, `messages_overdue` (after a minute).
-    - After-commit calls: `calls_failing`, `calls_overdue`, `parked_calls`.
+    - After-commit calls and timers: `calls_failing`, `calls_overdue`, `parked_calls`.
     - Work that this release cannot process: `unknown_calls`, `unknown_letters`, `other_app`.
     """
     app = load_app(reference, uri)
@@ -142,10 +142,11 @@ def _print(report: AppReport, problems: Sequence[Problem], target: _Target) -> N
     oldest = "" if backlog["oldest"] is None else f", oldest {backlog['oldest']:.0f} s"
     held = sum(topic.held for topic in report.outbox.topics)
     messages = f"{backlog['messages']} ({held} held)" if held else backlog["messages"]
+    timers = f", scheduled timers {backlog['scheduled']}" if backlog["scheduled"] else ""
     output.say()
     output.say(
         f"Outbox: messages {messages}, calls {backlog['calls']}, "
-        f"parked calls {backlog['parked']}{oldest}"
+        f"parked calls {backlog['parked']}{timers}{oldest}"
     )
     if held:
         output.say("A held message was sent, and stays until consumers can see it.", indent=2)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from saferetry._driver.topology import STANDALONE_REMEDY
 from saferetry._health.model import AppReport, PartitionReport, Release, TopicReport, WaitingLetters
 from saferetry._outbox.report import OutboxReport, Queue
-from saferetry._outbox.store import COLLECTION
+from saferetry._outbox.store import COLLECTION, TIMER_PREFIX
 
 # The kinds that MongoDB's state alone can show. The gauge has each, so that it can fall to zero.
 STORED_KINDS = (
@@ -127,6 +127,8 @@ def outbox_problems(report: AppReport) -> Iterator[Problem]:
     """Yield the part of `problems_in` that concerns the app's outbox."""
     yield from _message_problems(report.outbox)
     yield from _call_problems(report.outbox, report.release)
+    if report.release is not None:
+        yield from _unknown_timers(report.outbox, report.release)
 
 
 def _server_problems(report: AppReport) -> Iterator[Problem]:
@@ -360,12 +362,7 @@ def _call_problems(outbox: OutboxReport, release: Release | None) -> Iterator[Pr
             f"for {function.oldest:.0f} s"
         )
         if release is not None and function.name not in release.functions:
-            advice = (
-                "If it was renamed, give it its former name with "
-                f'@app.after_commit(name="{function.name}"). If another worker has it, check that.'
-            )
-            remedies = [Remedy(advice), *_ways_to_give_up(function.name, "--unknown")]
-            yield Problem("unknown_calls", f"{summary}. This app has no such function.", remedies)
+            yield _unknown_function(function.name, summary)
         elif function.error is None:
             remedy = Remedy("Check that a worker runs and keeps up. To start one:", _RUN)
             yield Problem("calls_overdue", f"{summary}.", [remedy, _FIND_KILLER])
@@ -384,6 +381,26 @@ def _call_problems(outbox: OutboxReport, release: Release | None) -> Iterator[Pr
                 Remedy("Once that is fixed:", _calls("retry", parked.function)),
             ],
         )
+
+
+def _unknown_timers(outbox: OutboxReport, release: Release) -> Iterator[Problem]:
+    """Yield the timers that no worker would run, while there is still time to mend that."""
+    reported = {each.name for each in outbox.functions if each.oldest > _OVERDUE}
+    for timers in outbox.timers:
+        if timers.function not in release.functions and timers.function not in reported:
+            yield _unknown_function(timers.function, f"The outbox has timers of {timers.function}")
+
+
+def _unknown_function(name: str, finding: str) -> Problem:
+    decorator = f'@app.after_commit(name="{name}")'
+    if name.startswith(TIMER_PREFIX):
+        decorator = f'@app.timer(name="{name.removeprefix(TIMER_PREFIX)}")'
+    advice = (
+        f"If it was renamed, give it its former name with {decorator}. If another worker has it, "
+        "check that."
+    )
+    remedies = [Remedy(advice), *_ways_to_give_up(name, "--unknown")]
+    return Problem("unknown_calls", f"{finding}. This app has no such function.", remedies)
 
 
 def _other_outbox(app: str, outbox: OutboxReport, release: Release) -> Iterator[Problem]:

@@ -30,13 +30,21 @@ from saferetry._health.model import (
 from saferetry._outbox.report import Backlog, OutboxReport, report_on
 from saferetry._outbox.store import OutboxStore, apps_in
 
-_EMPTY_OUTBOX = OutboxReport(Backlog(messages=0, calls=0, parked=0, oldest=None), [], [], [])
+_NO_BACKLOG = Backlog(messages=0, calls=0, parked=0, scheduled=0, oldest=None)
+_EMPTY_OUTBOX = OutboxReport(_NO_BACKLOG, [], [], [])
 
 
 class StoredState:
-    """One look at the pending work in a database."""
+    """One look at the pending work in a database.
 
-    def __init__(self, client: AnyClient, database: str) -> None:
+    Args:
+        client: the app's client.
+        database: the name of the database.
+        max_scheduled: where to stop counting each function's scheduled timers.
+    """
+
+    def __init__(self, client: AnyClient, database: str, max_scheduled: int | None = None) -> None:
+        self._max_scheduled = max_scheduled
         self._client = client
         self._database = database
         self._offsets = offsets_collection(client, database)
@@ -145,7 +153,8 @@ class StoredState:
         collection = OutboxStore("", self._client, self._database).collection
         reports = {}
         for app in (yield from self._allowed(collection.name, apps_in(collection), [])):
-            reports[app] = yield from report_on(OutboxStore(app, self._client, self._database))
+            store = OutboxStore(app, self._client, self._database)
+            reports[app] = yield from report_on(store, self._max_scheduled)
         return reports
 
     def _consumers(self) -> Steps[list[str]]:

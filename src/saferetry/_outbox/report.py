@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+import datetime as dt
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypedDict
 
@@ -16,9 +18,11 @@ from saferetry._outbox.store import (
     IS_HELD,
     IS_MESSAGE,
     IS_PARKED,
+    IS_SCHEDULED,
     IS_UNSENT,
     IS_WAITING_CALL,
     OutboxStore,
+    function_in,
 )
 
 _HEAD_FIELDS = ("ts", "error", "reason")
@@ -26,11 +30,15 @@ _TIME_ONLY = {"_id": False, "ts": True}  # the indexes have it
 
 
 class Backlog(TypedDict):
-    """Three disjoint counts, and the age in seconds of the oldest item that is not parked."""
+    """Four disjoint counts, and the age in seconds of the oldest message or call.
+
+    A timer is `scheduled` until it is due, and from then on a call.
+    """
 
     messages: int
     calls: int
     parked: int
+    scheduled: int
     oldest: float | None
 
 
@@ -76,6 +84,21 @@ class ParkedCalls:
 
 
 @dataclass(frozen=True, slots=True)
+class Timers:
+    """The timers of one function that no worker has claimed yet.
+
+    Attributes:
+        function: the function's name.
+        scheduled: how many are not due, up to the limit of the count.
+        due: those that wait for a worker, if there are any.
+    """
+
+    function: str
+    scheduled: int
+    due: Queue | None
+
+
+@dataclass(frozen=True, slots=True)
 class OutboxReport:
     """An app's backlog in total, by topic and by function. Each list is sorted by name."""
 
@@ -83,6 +106,7 @@ class OutboxReport:
     topics: list[Queue]
     functions: list[Queue]
     parked: list[ParkedCalls]
+    timers: list[Timers] = field(default_factory=list)
 
     @property
     def blocked_topics(self) -> list[Queue]:
@@ -90,8 +114,31 @@ class OutboxReport:
         return [topic for topic in self.topics if topic.error is not None]
 
 
-def measure(store: OutboxStore) -> Steps[Backlog]:
-    """Return an app's backlog. Messages and waiting calls are counted in the indexes."""
+def measure(store: OutboxStore, max_scheduled: int | None = None) -> Steps[Backlog]:
+    """Return an app's backlog, which is counted in the indexes.
+
+    Args:
+        store: the app's outbox.
+        max_scheduled: where to stop counting each function's scheduled timers. A healthy app can
+            have millions, which a count that is repeated must not read.
+    """
+    timers = yield from _timers(store, max_scheduled)
+    return (yield from _backlog(store, timers))
+
+
+def report_on(store: OutboxStore, max_scheduled: int | None = None) -> Steps[OutboxReport]:
+    """Describe an app's outbox, as `measure` counts it. Of what waits, it reads only the heads."""
+    timers = yield from _timers(store, max_scheduled)
+    return OutboxReport(
+        backlog=(yield from _backlog(store, timers)),
+        topics=(yield from _topics(store)),
+        functions=_merged((yield from _functions(store)), _due(timers)),
+        parked=(yield from _parked(store)),
+        timers=timers,
+    )
+
+
+def _backlog(store: OutboxStore, timers: Sequence[Timers]) -> Steps[Backlog]:
     collection = store.collection
     of_app = {"app": store.app}
     topics = yield from store.topics()
@@ -100,23 +147,62 @@ def measure(store: OutboxStore) -> Steps[Backlog]:
     heads = [(yield from store.read_calls(partial(find_head, is_waiting_call)))]
     for topic in topics:
         heads.append((yield partial(find_head, of_app | {"topic": topic})))  # noqa: PERF401 - a comprehension cannot yield
-    count = collection.count_documents
+    by_state = {"_id": {"$cond": ["$due", "waiting", "parked"]}}
+    calls = {each["_id"]: each["count"] for each in (yield from _groups(store, IS_CALL, by_state))}
+    ages = [_age_of(head) for head in heads if head is not None]
     return Backlog(
-        messages=(yield partial(count, of_app | IS_MESSAGE)),
-        calls=(yield from store.read_calls(partial(count, is_waiting_call))),
-        parked=(yield from store.read_calls(partial(count, of_app | IS_PARKED))),
-        oldest=max((_age_of(head) for head in heads if head is not None), default=None),
+        messages=(yield partial(collection.count_documents, of_app | IS_MESSAGE)),
+        calls=calls.get("waiting", 0) + sum(each.count for each in _due(timers)),
+        parked=calls.get("parked", 0),
+        scheduled=sum(each.scheduled for each in timers),
+        oldest=max([*ages, *(each.oldest for each in _due(timers))], default=None),
     )
 
 
-def report_on(store: OutboxStore) -> Steps[OutboxReport]:
-    """Describe an app's outbox. This only reads, and of what waits, only each queue's first."""
-    return OutboxReport(
-        backlog=(yield from measure(store)),
-        topics=(yield from _topics(store)),
-        functions=(yield from _functions(store)),
-        parked=(yield from _parked(store)),
-    )
+def _timers(store: OutboxStore, max_scheduled: int | None) -> Steps[list[Timers]]:
+    """Count the timers by function. To find the functions, the server reads one key for each."""
+    pipeline: list[Document] = [
+        {"$match": {"app": store.app, **IS_SCHEDULED}},
+        {"$group": {"_id": "$call"}},
+    ]
+    cursor = yield from store.read_calls(partial(store.collection.aggregate, pipeline))
+    now = dt.datetime.fromtimestamp(clock.since_epoch(), dt.UTC)
+    limit: Document = {} if max_scheduled is None else {"limit": max_scheduled}
+    timers = []
+    for call in sorted((group["_id"] for group in (yield cursor.to_list)), key=function_in):
+        is_later = {"app": store.app, "call": call, "due": {"$gt": now}}
+        count = partial(store.collection.count_documents, is_later, **limit)
+        scheduled = yield from store.read_calls(count)
+        due = yield from _due_timers(store, call, now)
+        timers.append(Timers(function_in(call), scheduled, due))
+    return timers
+
+
+def _due_timers(store: OutboxStore, call: Document, now: dt.datetime) -> Steps[Queue | None]:
+    is_due = {"app": store.app, "call": call, "due": {"$lte": now}}
+    find_head = partial(store.collection.find_one, is_due, ["due"], sort=[("due", 1)])
+    head = yield from store.read_calls(find_head)
+    if head is None:
+        return None
+    count = yield from store.read_calls(partial(store.collection.count_documents, is_due))
+    age = (now - head["due"].replace(tzinfo=dt.UTC)).total_seconds()
+    return Queue(function_in(call), count, age, head["_id"], None, None)
+
+
+def _due(timers: Sequence[Timers]) -> list[Queue]:
+    return [each.due for each in timers if each.due is not None]
+
+
+def _merged(claimed: Sequence[Queue], due: Sequence[Queue]) -> list[Queue]:
+    """Join each function's claimed calls and due timers in one queue, whose head is the older."""
+    queues = {each.name: each for each in claimed}
+    for timers in due:
+        queue = timers
+        if other := queues.get(timers.name):
+            older = max(other, timers, key=lambda each: each.oldest)
+            queue = replace(older, count=other.count + timers.count)
+        queues[timers.name] = queue
+    return [queues[name] for name in sorted(queues)]
 
 
 def _topics(store: OutboxStore) -> Steps[list[Queue]]:

@@ -23,10 +23,12 @@ class Deployment:
         scope: tells deployments apart that are known to share no data. Two MongoDB clients may
             reach the same servers by different names, so they all have the same scope.
         has_round_trips: whether each statement waits for a server, so that buffering saves time.
+        has_clock: whether an update can use the server's time.
     """
 
     scope = ""
     has_round_trips = True
+    has_clock = True
 
     def new_transaction(
         self,

@@ -12,6 +12,7 @@ from saferetry._base import own_collections
 from tests.cli.runner import run_cli
 from tests.cli.shop_commands import cli, produce_singly
 from tests.support import eventually
+from tests.support.outbox_worker import running
 
 __all__ = ["cli"]
 
@@ -98,6 +99,25 @@ def test_a_service_runs_with_exactly_those_privileges(
     assert shop.effects == sorted(mails, reverse=True) == ["good", "failing"]
     if publishes:
         assert [each.value() for each in shop.read(f"{shop.name}.out", 2)] == [b"good", b"failing"]
+    assert not re.search("Unauthorized|may leave|cannot add", caplog.text)
+
+
+def test_timers_need_no_further_privilege(secured, database, shop, cli, caplog):
+    uri = secured.create_user(database, roles=[])
+    secured.grant(database, {**ACTIONS, "effects": ["insert"]})
+    with MongoClient(uri, server_api=ServerApi("1", strict=True)) as client:
+        app = App(shop.name, client)
+
+        @app.timer
+        def expire(value):
+            client[database].effects.insert_one({"value": value})
+            expire.after(3_600, "later")
+
+        app.once(key="value")(lambda value: expire.after(0, value))("now")
+        with running(app):
+            eventually(lambda: shop.effects == ["now"])
+        assert "scheduled timers 1" in cli(app, "status").stdout
+        assert "Scheduled calls: 1." in cli(app, "calls list", "--scheduled").stdout
     assert not re.search("Unauthorized|may leave|cannot add", caplog.text)
 
 

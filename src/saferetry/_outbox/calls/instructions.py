@@ -30,6 +30,16 @@ def instruction_in(exc: BaseException) -> ParkCall | PostponeCall | None:
     return members[0] if all(isinstance(each, ParkCall) for each in members) else None
 
 
+def is_planned_wait(exc: BaseException) -> bool:
+    """Return whether an error consists of postponements that name a time, and so is no failure.
+
+    A service that names no time may be down.
+    """
+    if isinstance(exc, BaseExceptionGroup):
+        return all(map(is_planned_wait, exc.exceptions))
+    return isinstance(exc, PostponeCall) and seconds_to_wait(exc) > 0
+
+
 def seconds_to_wait(postponement: PostponeCall) -> float:
     """Return the wait that is asked for, or 0 if the value is missing, unreadable or past."""
     wait = postponement.retry_after

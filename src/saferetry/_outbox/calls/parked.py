@@ -5,6 +5,8 @@ function is gone can be found and discarded too, unless a worker claims it in be
 
 So can a call that is being repeated, because it may kill each worker until it is parked. What is
 stored does not tell it from a healthy call that is running again, so only an operator can choose.
+
+A scheduled timer can be listed, but it can be discarded only if its function is gone.
 """
 
 from __future__ import annotations
@@ -17,13 +19,24 @@ from functools import partial
 from bson import ObjectId
 from pymongo import DESCENDING, DeleteOne, UpdateOne
 
+from saferetry._base import clock
 from saferetry._base.steps import Steps
 from saferetry._driver.types import Document
-from saferetry._outbox.store import IS_CALL, IS_PARKED, IS_WAITING_CALL, OutboxStore
+from saferetry._outbox.store import (
+    IS_CALL,
+    IS_PARKED,
+    IS_SCHEDULED,
+    IS_WAITING_CALL,
+    OutboxStore,
+    as_scheduled,
+    function_in,
+)
 
 MAX_REPEATED = 20
 
-_FIELDS = ("id", "call", "ts", "parked", "due", "attempts", "error", "reason")
+_PAGE_SIZE = 1_000
+_FIELDS = ("id", "call", "ts", "since", "delay", "parked", "due", "attempts", "error", "reason")
+_ARGUMENT_FIELDS = ("args", "kwargs")
 _RELEASE = {
     "$currentDate": {"due": True},
     "$set": {"attempts": 0},
@@ -94,9 +107,34 @@ def find_unknown(
     *,
     with_arguments: bool = False,
 ) -> Steps[list[ParkedCall]]:
-    """Like `find_parked`, for the waiting and parked calls of any function but the `known`."""
+    """Like `find_parked`, for all calls and timers of any function but the `known`."""
     is_unknown = {"$and": [IS_CALL, {"call": {"$nin": list(known)}}]}
-    return (yield from _find(store, is_unknown, ids, function, with_arguments=with_arguments))
+    calls = yield from _find(store, is_unknown, ids, function, with_arguments=with_arguments)
+    is_unknown = {"$and": [IS_SCHEDULED, {"call": {"$nin": [*map(as_scheduled, known)]}}]}
+    stored = None if function is None else as_scheduled(function)
+    return calls + (yield from _find(store, is_unknown, ids, stored, with_arguments=with_arguments))
+
+
+class ScheduledTimers:
+    """Reads the timers that are not due, or those with these IDs or this function.
+
+    There can be millions, so they come in pages and in the index's order: by function and due time.
+    """
+
+    def __init__(self, store: OutboxStore, ids: Collection[str], function: str | None) -> None:
+        is_later = {"due": {"$gt": dt.datetime.fromtimestamp(clock.since_epoch(), dt.UTC)}}
+        stored = None if function is None else as_scheduled(function)
+        self._cursor = store.collection.find(
+            _query(store, IS_SCHEDULED | is_later, ids, stored),
+            [*_FIELDS, *_ARGUMENT_FIELDS],
+            sort=[("call", 1), ("due", 1)],
+            batch_size=_PAGE_SIZE,
+        )
+
+    def next_page(self) -> Steps[list[ParkedCall]]:
+        """Return the next timers with their arguments, or none at the end."""
+        documents = yield partial(self._cursor.to_list, _PAGE_SIZE)
+        return [_call_in(document, _ARGUMENT_FIELDS) for document in documents]
 
 
 def find_repeated(
@@ -144,35 +182,51 @@ def _find(
     store: OutboxStore,
     condition: Document,
     ids: Collection[str],
-    function: str | None,
+    function: str | Document | None,
     *,
     with_arguments: bool,
     limit: int = 0,
 ) -> Steps[list[ParkedCall]]:
+    query = _query(store, condition, ids, function)
+    arguments = _ARGUMENT_FIELDS if with_arguments else ()
+    sort = [("due", DESCENDING)] if limit else None
+    find = partial(store.collection.find, query, [*_FIELDS, *arguments], sort=sort, limit=limit)
+    documents = yield from store.read_calls(lambda **options: find(**options).to_list())
+    documents.sort(key=lambda document: (_recorded(document), document["ts"].inc))
+    return [_call_in(document, arguments) for document in documents]
+
+
+def _query(
+    store: OutboxStore, condition: Document, ids: Collection[str], function: str | Document | None
+) -> Document:
     query = {"app": store.app, **condition}
     if ids:
         query["id"] = {"$in": list(ids)}
     if function is not None:
         query["call"] = function
-    arguments = ("args", "kwargs") if with_arguments else ()
-    sort = [("due", DESCENDING)] if limit else None
-    find = partial(store.collection.find, query, [*_FIELDS, *arguments], sort=sort, limit=limit)
-    documents = yield from store.read_calls(lambda **options: find(**options).to_list())
-    return [
-        ParkedCall(
-            document_id=document["_id"],
-            id=document["id"],
-            function=document["call"],
-            recorded=document["ts"].as_datetime(),
-            parked=_in_utc(document.get("parked")),
-            due=_in_utc(document.get("due")),
-            attempts=document["attempts"],
-            error=document.get("error"),
-            reason=document.get("reason"),
-            arguments={name: document[name] for name in arguments},
-        )
-        for document in sorted(documents, key=lambda document: document["ts"])
-    ]
+    return query
+
+
+def _call_in(document: Document, arguments: Sequence[str]) -> ParkedCall:
+    return ParkedCall(
+        document_id=document["_id"],
+        id=document["id"],
+        function=function_in(document["call"]),
+        recorded=dt.datetime.fromtimestamp(_recorded(document), dt.UTC),
+        parked=_in_utc(document.get("parked")),
+        due=_in_utc(document.get("due")),
+        attempts=document["attempts"],
+        error=document.get("error"),
+        reason=document.get("reason"),
+        arguments={name: document[name] for name in arguments},
+    )
+
+
+def _recorded(document: Document) -> int:
+    """Return the second in which a call was stored, before a delay or a postponement."""
+    start: int = document.get("since", document["ts"].time)
+    delay: int = document.get("delay", 0)
+    return start - delay // 1000
 
 
 def _in_utc(time: dt.datetime | None) -> dt.datetime | None:

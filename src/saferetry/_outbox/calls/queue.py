@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import datetime as dt
 from collections.abc import Iterable, Mapping, Sequence
 
+from bson import Timestamp
 from pymongo import ReturnDocument
 from pymongo.results import DeleteResult, UpdateResult
 
@@ -13,23 +15,32 @@ from saferetry._driver.types import Document
 from saferetry._outbox.calls.functions import AfterCommitFunction
 from saferetry._outbox.store import IS_WAITING_CALL, OutboxStore
 
+_GRACE = 3_600  # the seconds of a call's life in which a planned wait does not count as its age
+
 
 class CallQueue:
     """The stored calls of these functions. Others wait for a process that knows them."""
 
     def __init__(self, store: OutboxStore, functions: Iterable[AfterCommitFunction]) -> None:
         self._collection = store.collection
-        by_name = {function.name: function for function in functions}
+        self._functions = by_name = {function.name: function for function in functions}
         lease = _milliseconds_by_name({name: each.lease for name, each in by_name.items()})
         retry_for = _milliseconds_by_name({name: each.retry_for for name, each in by_name.items()})
-        has_expired = {"$gt": ["$$NOW", {"$add": ["$first", retry_for]}]}
+        is_late = {"$gt": ["$$NOW", {"$add": ["$first", retry_for]}]}
+        has_expired = {"$and": ["$attempts", is_late]}  # even a very late timer gets one attempt
+        start = {"$cond": ["$call.scheduled", "$due", "$$NOW"]}  # of `retry_for`
         self._is_due = {
             "app": store.app,
             **IS_WAITING_CALL,
             "$expr": {"$lte": ["$due", "$$NOW"]},
         }
         self._claim_or_park: list[Document] = [
-            {"$set": {"first": {"$ifNull": ["$first", "$$NOW"]}}},
+            {
+                "$set": {
+                    "first": {"$ifNull": ["$first", start]},
+                    "call": {"$ifNull": ["$call.scheduled", "$call"]},
+                }
+            },
             {
                 "$set": {
                     "attempts": {"$cond": [has_expired, "$attempts", {"$add": ["$attempts", 1]}]},
@@ -46,11 +57,13 @@ class CallQueue:
         process. The claim waits for the majority, so a failover cannot roll back the handler of a
         call that has run.
 
-        With up to 200 functions, the server reads one document for a claim. With more, it reads all
-        due calls. That is accepted, because so many functions are unlikely and cost only time.
+        With up to 200 functions, of which a timer's counts twice, the server reads one document for
+        a claim. With more, it reads all due calls. That is accepted, because so many functions are
+        unlikely and cost only time.
         """
+        stored_names = [each for name in names for each in self._functions[name].stored_names]
         call: Document | None = yield lambda: self._collection.find_one_and_update(
-            {**self._is_due, "call": {"$in": list(names)}},
+            {**self._is_due, "call": {"$in": stored_names}},
             self._claim_or_park,
             sort=[("due", 1)],
             return_document=ReturnDocument.AFTER,
@@ -85,6 +98,7 @@ class CallQueue:
         *,
         at_least: float = 0.0,
         retry_for: float | None = None,
+        is_planned: bool = False,
     ) -> Steps[bool]:
         """Schedule a failed call's next attempt, unless it has been claimed or parked since.
 
@@ -94,6 +108,7 @@ class CallQueue:
             reason: what is known about that error.
             at_least: the seconds to wait, if they are more than the backoff.
             retry_for: if given, do nothing if the wait would end later than this allows.
+            is_planned: whether the wait is no failure, and so is kept out of the call's age.
 
         Returns:
             Whether the attempt was scheduled.
@@ -108,10 +123,25 @@ class CallQueue:
             "error": {"$literal": error},
             "reason": "$$REMOVE" if reason is None else {"$literal": reason},
         }
+        age = self._age_without_wait(call, seconds) if is_planned else {}
         result: UpdateResult = yield lambda: self._collection.update_one(
-            query, [{"$set": {"due": due, **failure}}]
+            query, [{"$set": {"due": due, **failure, **age}}]
         )
         return bool(result.matched_count)
+
+    def _age_without_wait(self, call: Document, seconds: float) -> Document:
+        """Return the fields that deduct a wait from a call's age, as far as it is in the grace.
+
+        The grace is limited, so that a service which never stops asking for time raises an alarm.
+        """
+        since = call.get("since", call["ts"].time)
+        lease = self._functions[call["call"]].lease
+        claimed = call["due"].replace(tzinfo=dt.UTC).timestamp() - lease  # by the server's clock
+        excused = int(min(seconds, since + _GRACE - claimed))
+        if excused <= 0:
+            return {}
+        moved = Timestamp(call["ts"].time + excused, call["ts"].inc)
+        return {"since": since, "ts": {"$literal": moved}}
 
     def park(self, call: Document, error: str, reason: str | None) -> Steps[Document | None]:
         """Park a failed call and return it, unless it has been claimed or parked since."""
