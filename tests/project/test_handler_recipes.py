@@ -5,6 +5,7 @@ Each example runs as it is printed. A wrong one must do the harm that its page d
 
 import functools
 import io
+import re
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -15,10 +16,11 @@ from unittest.mock import Mock
 
 import mongoengine
 import pytest
-from pymongo.errors import AutoReconnect, InvalidOperation, OperationFailure
+import tenacity
+from pymongo.errors import AutoReconnect, ConnectionFailure, InvalidOperation, OperationFailure
 
 from saferetry import App, MongoClient, Settings
-from saferetry.errors import TransactionUsageError
+from saferetry.errors import RetryRefusedError, TransactionUsageError
 from saferetry.testing import drain, lose_reply
 from tests.support import fail_command
 from tests.support.manual import BLOCK, ROOT
@@ -419,3 +421,17 @@ def test_the_poll_budgets_recipe_processes_each_message(load, shop, stored):
     loop = load("budgeted_loop", blocks_of("deadlines.md")["budgeted_loop.py"])
     copy_context().run(loop.process_poll, [{"_id": 1}, {"_id": 2}], shop.db.orders.insert_one)
     assert stored.orders.distinct("_id") == [1, 2]
+
+
+# Bulk writes
+
+
+def test_the_decorator_for_tenacity_stops_at_a_refusal(shop):
+    page = (ROOT / "docs/bulk-writes.md").read_text(encoding="utf-8")
+    (decorator,) = re.findall(r"`@(retry\(.+\))`", page)
+    retry = eval(decorator, {**vars(tenacity), "ConnectionFailure": ConnectionFailure})  # noqa: S307
+    shop.db.accounts.insert_one({"cents": 0})
+    pay_bonus = Mock(side_effect=shop.db.accounts.update_many)
+    with pytest.raises(RetryRefusedError), lose_reply(shop.client, times=1):
+        retry(pay_bonus)({}, {"$inc": {"cents": 100}})
+    assert (pay_bonus.call_count, shop.db.accounts.find_one()["cents"]) == (2, 100)
