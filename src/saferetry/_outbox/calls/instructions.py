@@ -44,18 +44,24 @@ def seconds_to_wait(postponement: PostponeCall) -> float:
     """Return the wait that is asked for, or 0 if the value is missing, unreadable or past."""
     wait = postponement.retry_after
     if isinstance(wait, str):
-        wait = _read_header(wait.strip())
+        wait = _read_header(wait)
     elif isinstance(wait, dt.timedelta):
         wait = wait.total_seconds()
     return min(wait, _MAX_WAIT) if wait is not None and wait > 0 else 0.0  # also for NaN
 
 
-def _read_header(text: str) -> float | None:
+def _read_header(text: str) -> float:
+    """Return the longest wait, because HTTP clients join a repeated header's values with ", "."""
+    # A date can be read without its weekday, which this splits off.
+    return max(_read_value(each.strip()) for each in text.split(", ")) or _read_value(text)
+
+
+def _read_value(text: str) -> float:
     if _SECONDS.fullmatch(text):
         return float(text)
     try:
         date = parsedate_to_datetime(text)
     except ValueError, OverflowError:
-        return None
+        return 0.0
     # HTTP's dates are in UTC, although one of their three formats does not say so.
     return date.replace(tzinfo=date.tzinfo or dt.UTC).timestamp() - clock.since_epoch()
