@@ -15,9 +15,9 @@ from saferetry._base.tracebacks import chain_of
 _KAFKA_LOGIN = re.compile(r"^(sasl|ssl|https)[._]|password|secret|user\.info")
 # A URI with a login, or with options such as `tlsCertificateKeyFilePassword`.
 _URI_WITH_SECRETS = re.compile(r"://.*[@=].*", re.DOTALL)
-# The parts of a URL within a text. A query may hold a token.
-_URL_LOGIN = re.compile(r"(?<=://)\S+(?=@)")
-_URL_QUERY = re.compile(r"(?<=\?)\S+=\S*")
+_WORD = re.compile(r"\S+")
+# What follows the scheme of a URL that plainly has no login: a host without a port, and a path.
+_HOST_AND_PATH = re.compile(r"[^/:@]*/[^:@]*")
 
 
 class Secret(str):
@@ -53,8 +53,25 @@ def conceal_uris(text: str, arguments: Iterable[str]) -> str:
 
 def conceal_logins(text: str) -> str:
     """Return an application's error text without the logins and queries of the URLs in it."""
-    # The query comes first, because an `@` in it would pass for the end of a login.
-    return _URL_LOGIN.sub("<secret>", _URL_QUERY.sub("<secret>", text))
+    return _WORD.sub(lambda word: _conceal_url(word[0]), text)
+
+
+def _conceal_url(word: str) -> str:
+    """Hide a login, and a query, which may hold a token. Each may contain the other's delimiter."""
+    address, _, query = word.partition("?")
+    if "=" not in query:
+        return _conceal_login(word)
+    scheme, separator, location = address.partition("://")
+    if separator and "@" in query and not _HOST_AND_PATH.fullmatch(location):
+        # Either the `?` belongs to a password, or the `@` to the query, so no part is safe to show.
+        return f"{scheme}://<secret>"
+    return f"{_conceal_login(address)}?<secret>"
+
+
+def _conceal_login(url: str) -> str:
+    scheme, _, location = url.partition("://")
+    login, _, host = location.rpartition("@")
+    return f"{scheme}://<secret>@{host}" if login else url
 
 
 def handles_secrets[**P, T](function: Callable[P, T]) -> Callable[P, T]:

@@ -142,6 +142,10 @@ def test_a_worker_that_gets_a_uri_for_its_app_does_not_log_it(project):
         ("https://vault:8200/v1/shop", "https://vault:8200/v1/shop"),
         (f"https://vault/?user=ops@shop&token={PASSWORD}", "https://vault/?<secret>"),
         (f"https://dG9r/{PASSWORD}@git/shop", "https://<secret>@git/shop"),
+        (f"amqp://shop:{PASSWORD}?q7@queue/orders?heartbeat=30", "amqp://<secret>"),
+        (f"amqp://shop:12/{PASSWORD}?q=7@queue", "amqp://<secret>"),
+        (f"amqp://shop:{PASSWORD}?q7@queue", "amqp://<secret>@queue"),
+        (f"amqp://shop:{PASSWORD}@queue/orders?a=1", "amqp://<secret>@queue/orders?<secret>"),
     ],
 )
 def test_a_url_in_an_error_of_the_apps_import_is_shown_without_its_login(
