@@ -129,6 +129,7 @@ def test_waiting_calls_are_discarded_only_on_request(shop, database, expose, is_
     database.saferetry_outbox.update_one({"call": "mail"}, {"$set": OLD})
     ((kind, problem),) = status(shop)["problems"].items()
     assert kind == ("other_app" if is_app_renamed else "unknown_calls")
+    assert is_app_renamed or "imported lazily" in str(problem)
     paste(problem)
     assert [each["call"] for each in database.saferetry_outbox.find()] == ["send_mail"]
 

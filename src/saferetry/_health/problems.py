@@ -397,7 +397,7 @@ def _unknown_function(name: str, finding: str) -> Problem:
         decorator = f'@app.timer(name="{name.removeprefix(TIMER_PREFIX)}")'
     advice = (
         f"If it was renamed, give it its former name with {decorator}. If another worker has it, "
-        "check that."
+        "check that. If its module is imported lazily, let the worker import it at its start."
     )
     remedies = [Remedy(advice), *_ways_to_give_up(name, "--unknown")]
     return Problem("unknown_calls", f"{finding}. This app has no such function.", remedies)
