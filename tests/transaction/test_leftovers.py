@@ -1,5 +1,6 @@
 """A call leaves no transaction or cursor on the server, and no statement in memory."""
 
+import traceback
 import weakref
 from contextlib import nullcontext, suppress
 from contextvars import Context
@@ -8,7 +9,7 @@ from uuid import UUID, uuid4
 
 import pytest
 from bson import Binary
-from pymongo.errors import BulkWriteError, DuplicateKeyError
+from pymongo.errors import BulkWriteError, DuplicateKeyError, OperationFailure
 
 from saferetry._base.error_codes import Code
 from saferetry._retry.client_state import state_of
@@ -159,3 +160,87 @@ async def test_failed_release_is_repeated_only_after_a_backoff(service, admin, d
     driven_clock.advance(60)
     await service.insert("later")
     assert service.log.sends("killSessions") == 2
+
+
+@pytest.mark.usefixtures("without_cycle_collector")
+@pytest.mark.parametrize(
+    ("command", "fault"),
+    [
+        ("update", {"errorCode": 112, "errorLabels": ["TransientTransactionError"]}),
+        ("update", {"closeConnection": True}),
+        ("commitTransaction", {"errorCode": 251, "errorLabels": ["TransientTransactionError"]}),
+        ("commitTransaction", {"errorCode": 50}),
+        ("find", {"closeConnection": True}),
+    ],
+)
+@pytest.mark.parametrize("can_replay", [True, False])
+async def test_a_swallowed_error_does_not_keep_the_calls_variables(
+    service, request, command, fault, can_replay
+):
+    if not can_replay:
+        request.getfixturevalue("replay_disabled")
+    service.connect(uuidRepresentation="standard")
+    references = []
+
+    @service.once()
+    async def handle(key):
+        value = uuid4()
+        references.append(weakref.ref(value))
+        change = {"$inc": {"n": 1}, "$set": {"value": value}}
+        await done(service.db.c.update_one({"_id": key}, change, upsert=True))
+
+    async def call(key):
+        polled = {key}
+        references.append(weakref.ref(polled))
+        await done(handle(key))
+
+    await call("first")
+    admin, name = service.plain_db.client, service.app.name
+    with fail_command(admin, app_name=name, commands=[command], times=2, **fault):
+        await call("second")
+    service.log.clear()  # it holds the commands too
+    assert service.stored("n") == [1, 1]
+    assert [reference() for reference in references] == [None] * len(references)
+
+
+@pytest.mark.usefixtures("without_cycle_collector")
+@pytest.mark.parametrize("is_in_handler", [True, False])
+async def test_a_resent_bulk_write_does_not_keep_its_callers_variables(service, is_in_handler):
+    service.connect(uuidRepresentation="standard")
+    references = []
+
+    async def store(key):
+        value = uuid4()
+        references.append(weakref.ref(value))
+        await done(service.db.c.insert_many([{"value": value}, {}]))
+
+    service.proxy.arm(command="insert", times=2)
+    await done((service.once()(store) if is_in_handler else store)("k"))
+    service.log.clear()
+    assert [reference() for reference in references] == [None]
+
+
+@pytest.mark.usefixtures("driven_clock")
+async def test_an_error_tracker_sees_the_handlers_variables_after_a_transient_error(service):
+    service.connect(handler_retry_ms=50)
+
+    @service.once()
+    async def handle(key):
+        cents = 1999
+        await service.insert(key, cents=cents)
+
+    admin, name = service.plain_db.client, service.app.name
+    with (
+        fail_command(
+            admin,
+            app_name=name,
+            commands=["insert"],
+            errorCode=Code.LOCK_TIMEOUT.value,
+            errorLabels=["TransientTransactionError"],
+        ),
+        pytest.raises(OperationFailure) as raised,
+    ):
+        await done(handle("k"))
+    frames = [frame for frame, _ in traceback.walk_tb(raised.value.__traceback__)]
+    assert [each.f_locals["cents"] for each in frames if each.f_code.co_name == "handle"] == [1999]
+    assert any(each.f_globals["__name__"].startswith("pymongo.") for each in frames)

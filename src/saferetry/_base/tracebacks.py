@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import traceback
 from collections.abc import Awaitable, Iterator
+from contextlib import suppress
 from types import TracebackType
 
 from saferetry._base.steps import Steps, run, run_async
@@ -55,6 +56,20 @@ def shorten(exc: BaseException) -> None:
             line = entry.tb_lineno or 0
             shortened = TracebackType(shortened, entry.tb_frame, entry.tb_lasti, line)
         BaseException.with_traceback(error, shortened)  # a frozen dataclass refuses an assignment
+
+
+def clear_drivers_frames(exc: BaseException) -> None:
+    """Drop the variables of PyMongo's frames from an error that saferetry handles itself.
+
+    One of those frames refers to the error. That cycle would keep the variables of all their
+    callers, such as a batch of messages, until the garbage collector runs. The traceback still
+    shows every line, and the application's frames keep their variables.
+    """
+    for error in (exc, exc.__cause__ or exc):  # not its context, which may be the application's
+        for entry in _entries_of(error):
+            if str(entry.tb_frame.f_globals.get("__name__")).startswith("pymongo."):
+                with suppress(RuntimeError):  # the frame is still running
+                    entry.tb_frame.clear()
 
 
 class ShortTracebacks:

@@ -15,6 +15,7 @@ from saferetry._base import backoff, clock
 from saferetry._base.deadline import bounded_sleep
 from saferetry._base.error_codes import UNKNOWN_COMMIT_LABEL, Code, classify, code_of
 from saferetry._base.steps import Sleep, Steps
+from saferetry._base.tracebacks import clear_drivers_frames
 from saferetry._driver.transaction import commit_again
 from saferetry._driver.types import AnyClient, AnySession
 from saferetry._transaction.budget import RetryBudget
@@ -46,6 +47,7 @@ class TransactionCommitter:
                 self._budget.contention.on_commit()
                 yield self._session.commit_transaction
             except PyMongoError as exc:
+                clear_drivers_frames(exc)
                 self._budget.log.namespace = _COMMIT_NAMESPACE
                 if self._needs_collections(exc):
                     self._sender.schedule_replay(exc)
