@@ -11,6 +11,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextvars import ContextVar
 from weakref import WeakKeyDictionary
 
 from pymongo.errors import ClientBulkWriteException, PyMongoError
@@ -30,6 +31,8 @@ _PATIENCE = 2.0  # seconds for which a write may take before it counts as blocke
 _first_conflicts = WeakKeyDictionary[Transaction, float]()
 
 _watchdog = Watchdog()
+
+_running_import = ContextVar["_ImportBlock | None"]("saferetry_running_import", default=None)
 
 
 def outside_transaction() -> AbstractContextManager[None]:
@@ -52,12 +55,20 @@ def outside_transaction() -> AbstractContextManager[None]:
     return _Block()
 
 
+def outside_for_import() -> AbstractContextManager[None]:
+    """Return a context like `outside_transaction`, for the top level of a module."""
+    _install_watch()
+    return _ImportBlock()
+
+
 class _Block(AbstractContextManager[None]):
     """Not a `contextmanager`, which as a decorator would silently miss a coroutine's body."""
 
+    _settles_buffer = True
+
     def __enter__(self) -> None:
         transaction = current_transaction.get()
-        if isinstance(transaction, WriteBuffer):
+        if self._settles_buffer and isinstance(transaction, WriteBuffer):
             transaction.stop_buffering()
         left = (*left_transactions.get(), transaction)
         running = tuple(each for each in left if each is not None and not each.has_ended)
@@ -67,6 +78,28 @@ class _Block(AbstractContextManager[None]):
     def __exit__(self, *_exc_info: object) -> None:
         current_transaction.reset(self._transaction_token)
         left_transactions.reset(self._left_token)
+
+
+class _ImportBlock(_Block):
+    """Lets a module's writes precede the handler's operations, as after an eager import.
+
+    The handler's buffered writes therefore stay in their buffer, and its snapshot is renewed if
+    the module has written. Otherwise it could not read a document that the module has just seeded.
+    """
+
+    _settles_buffer = False
+    has_written = False
+
+    def __enter__(self) -> None:
+        super().__enter__()
+        self._import_token = _running_import.set(self)
+
+    def __exit__(self, *exc_info: object) -> None:
+        if self.has_written:
+            for transaction in running_left_transactions():
+                transaction.renew_snapshot()
+        _running_import.reset(self._import_token)
+        super().__exit__(*exc_info)
 
 
 def running_left_transactions() -> list[Transaction]:
@@ -82,6 +115,8 @@ def _install_watch() -> None:
 
 @contextmanager
 def _watch(write: Operation) -> Iterator[None]:
+    if (block := _running_import.get()) is not None:
+        block.has_written = True
     transactions = running_left_transactions()
     on_slow = functools.partial(_make_way, write, transactions)
     try:
