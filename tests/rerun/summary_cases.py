@@ -19,7 +19,7 @@ seen = set()
 @app.once(key="name", name=Name.REGISTER)
 def register(name):
     if name not in seen:
-        seen.add(name)
+        seen.update([name])  # with `add`, the decorator would refuse the handler
         db[name].insert_one({})
 
 

@@ -60,7 +60,7 @@ known_customers = set()
 def register(request_id, customer):
     if customer not in known_customers:
         db.customers.insert_one({"name": customer})
-        known_customers.add(customer)
+        known_customers.update([customer])  # with `add`, the decorator would refuse it
     return "welcome"
 
 

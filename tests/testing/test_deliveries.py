@@ -92,7 +92,7 @@ def test_deliver_twice_detects_a_handler_that_keeps_state_between_attempts() -> 
     def handle(key: str, user: str) -> None:
         client.test.c.insert_one({})
         if user not in seen:
-            seen.add(user)
+            seen.update([user])  # with `add`, the decorator would refuse the handler
             client.test.users.insert_one({"_id": user})
 
     with pytest.raises(AssertionError, match="handle wrote 2 times, and 1 times when it ran again"):
