@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack
+from importlib import import_module
 
 # With `task_always_eager` nothing is published, and the task runs in its caller's context.
 _SIGNALS = ("before_task_publish", "task_prerun")
@@ -19,8 +20,11 @@ class TaskWatch:
 
     def connect_if_imported(self) -> None:
         """Begin to listen once the application has imported Celery, which it may do at any time."""
-        signals = sys.modules.get("celery.signals")
-        if self._connections is None and all(hasattr(signals, name) for name in _SIGNALS):
+        if self._connections is not None or "celery.app.base" not in sys.modules:
+            return
+        # Under lazy imports, Celery itself loads this module only for its first task.
+        signals = import_module("celery.signals")
+        if all(hasattr(signals, name) for name in _SIGNALS):
             self._connections = ExitStack()
             for name in _SIGNALS:
                 signal = getattr(signals, name)

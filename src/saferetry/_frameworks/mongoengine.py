@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from importlib import import_module
 from typing import Any
 
 from saferetry._frameworks.odm_hooks import DocumentHooks, follow_creation, wrap_method
@@ -51,4 +51,4 @@ def patch(base: Any, hooks: DocumentHooks) -> None:
     wrap_method(base, "save", save)
     wrap_method(base, "reload", reload)
     wrap_method(base, "modify", modify)
-    wrap_method(sys.modules["mongoengine.queryset.base"].BaseQuerySet, "insert", insert)
+    wrap_method(import_module("mongoengine.queryset.base").BaseQuerySet, "insert", insert)

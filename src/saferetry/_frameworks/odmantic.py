@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any
 
 from saferetry._frameworks.odm_hooks import DocumentHooks, follow_creation, wrap_method
@@ -19,6 +19,6 @@ def patch(engine_class: Any, hooks: DocumentHooks) -> None:
         hooks.on_save(args[0], lambda: engine.client)
         return original(*args, **kwargs)
 
-    follow_creation(sys.modules["odmantic.model"].Model, hooks.on_loaded)
+    follow_creation(import_module("odmantic.model").Model, hooks.on_loaded)
     if hasattr(engine_class, "_save"):  # unlike `save`, it also sees referenced documents
         wrap_method(engine_class, "_save", save)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import faulthandler
 import os
 import signal
 import threading
@@ -55,6 +54,8 @@ def print_stacks_on_signal() -> None:
     The handler is written in C, so it also runs while a thread is stuck and holds the GIL.
     """
     if hasattr(signal, "SIGUSR1") and signal.getsignal(signal.SIGUSR1) == signal.SIG_DFL:
+        import faulthandler  # noqa: PLC0415 - a subinterpreter cannot load it
+
         faulthandler.register(signal.SIGUSR1, _STANDARD_ERROR, all_threads=True)
 
 
