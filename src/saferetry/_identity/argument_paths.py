@@ -10,6 +10,7 @@ from saferetry._base.blame import UnusableValueError
 from saferetry._base.objects import is_cached_property
 from saferetry._base.validation import require
 from saferetry._error_details import free_of_data
+from saferetry._identity.sentinels import is_sentinel
 from saferetry._values.models import is_mere_model_class
 
 
@@ -50,7 +51,10 @@ class ArgumentPath:
         return self._follow(argument, self.steps[:-1])
 
     def compared_in(self, argument: object) -> object:
-        """Return the value for `same=`. A path through None, such as a deleted row, gives None.
+        """Return the value for `same=`.
+
+        A path through None, such as a deleted row, gives None. One through a sentinel, such as a
+        part that a PATCH omits, gives that sentinel.
 
         Raises:
             UnusableValueError: the argument has nothing at this path.
@@ -62,6 +66,8 @@ class ArgumentPath:
             try:
                 value = _member_of(value, step)
             except KeyError, AttributeError:
+                if is_sentinel(value):
+                    break
                 problem = self._explain("same names", value, step)
                 raise free_of_data(UnusableValueError(problem)) from None
         return value

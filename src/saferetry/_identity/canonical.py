@@ -10,7 +10,7 @@ from typing import Any
 from uuid import UUID
 
 import bson
-from bson import Code, ObjectId
+from bson import Code, CodecOptions, ObjectId
 
 from saferetry._base.blame import UnusableValueError
 from saferetry._base.clock import DATE_TYPES
@@ -36,7 +36,9 @@ _NEVER_CONVERTED = (_OWN_FORM - {int}) | {DATE_TYPES[0], ObjectId, UUID}
 _TEXT = frozenset({str})
 
 
-def encode(name: str, value: object, *, normal: bool) -> bytes:
+def encode(
+    name: str, value: object, *, normal: bool, codec: CodecOptions[Any] = STANDARD_CODEC
+) -> bytes:
     """Return the canonical BSON of an argument's exact or normal form.
 
     Raises:
@@ -44,9 +46,7 @@ def encode(name: str, value: object, *, normal: bool) -> bytes:
         UnusableValueError: its content cannot be.
     """
     try:
-        return bson.encode(
-            {name: _canonical(value, 0, normal=normal)}, codec_options=STANDARD_CODEC
-        )
+        return bson.encode({name: _canonical(value, 0, normal=normal)}, codec_options=codec)
     except RecursionError:
         raise too_deep(name) from None
     except UnicodeEncodeError:

@@ -10,19 +10,24 @@ a tuple of its kind and its content. `ascii` prints all of these alike on every 
 
 from __future__ import annotations
 
+import contextlib
 import datetime as dt
 from collections.abc import Mapping
 from decimal import Decimal
 from enum import Enum
+from string.templatelib import Template
 from typing import Any
 from uuid import UUID
 
 from bson import Code
+from bson.codec_options import TypeRegistry
 
 from saferetry._base.clock import DATE_TYPES
 from saferetry._identity.canonical import MAX_DEPTH, encode, too_deep
+from saferetry._identity.sentinels import is_sentinel, name_of_sentinel
 from saferetry._identity.values import (
     INT64_RANGE,
+    Reduced,
     content_of,
     kind_of_model,
     normal_number,
@@ -30,7 +35,14 @@ from saferetry._identity.values import (
     repeated_fields,
 )
 from saferetry._values.models import is_mere_model_class
-from saferetry._values.protobuf import without_struct
+from saferetry._values.protobuf import (
+    is_protobuf,
+    is_repeated_field,
+    sent_content_of,
+    without_struct,
+)
+from saferetry._values.serialization import STANDARD_CODEC
+from saferetry.errors import ConfigurationError
 
 _NAME = "same"
 _OWN_FORM = frozenset({str, bytes, bool, type(None)})
@@ -90,9 +102,39 @@ def _other_form(value: object, depth: int) -> object:
         return str.__str__(value)  # a subclass may print something else
     if isinstance(value, (set, frozenset)):
         return "set", sorted((_form(each, depth) for each in value), key=ascii)
-    if reduced := reduce(value, normal=True):
+    if reduced := reduce(value, normal=True) or _reduce_later_kind(value):
         return reduced.kind, _form(reduced.content, depth)
     return "BSON", encode(_NAME, value, normal=True)
+
+
+def _reduce_later_kind(value: Any) -> Reduced | None:
+    """Like `reduce`, for the kinds of value that had no form up to release 0.17."""
+    if is_sentinel(value):
+        return Reduced("sentinel", name_of_sentinel(value))
+    if is_protobuf(value):
+        return Reduced(f"protobuf {value.DESCRIPTOR.name}", sent_content_of(value))
+    if is_repeated_field(value):
+        return Reduced("protobuf list", list(value))
+    if isinstance(value, Template):
+        # Without the source text of each expression, so that a variable can be renamed.
+        fields = [(each.value, each.conversion, each.format_spec) for each in value.interpolations]
+        return Reduced("template", [value.strings, fields])
+    return None
+
+
+def _encode_later_kind(value: object) -> object:
+    """Return a value that equals no string in BSON, or else the value, which BSON then refuses."""
+    with contextlib.suppress(ConfigurationError):
+        if _reduce_later_kind(value):
+            return Code(comparable_form(value).decode())
+    return value
+
+
+# Gives those kinds a form in a call's fingerprint too. It is only for the places that refuse what
+# has none. The others leave such a value out, and their stored hashes would change.
+LATER_KINDS_CODEC = STANDARD_CODEC.with_options(
+    type_registry=TypeRegistry(fallback_encoder=_encode_later_kind)
+)
 
 
 def _microseconds_since_epoch(time: dt.datetime) -> int:
