@@ -12,6 +12,7 @@ from pymongo.encryption import Algorithm
 from pymongo.errors import EncryptionError
 
 import saferetry
+from saferetry._values import decrypted
 from saferetry._values.decrypted import DecryptedValues
 from tests.support.driving import done
 from tests.support.encryption import VAULT, auto_encryption, client_encryption
@@ -202,6 +203,13 @@ async def test_value_in_a_text_is_found_among_others_that_begin_alike(service, c
     assert clinic.keys_of_records() == ["ann"]
 
 
+@pytest.fixture
+def through_the_index(monkeypatch):
+    """Search as for many values."""
+    monkeypatch.setattr(decrypted, "_MAX_SCANS", 0)
+
+
+@pytest.mark.usefixtures("through_the_index")
 def test_notes_that_begin_alike_are_not_each_tried_at_every_sentence():
     notes = [f"Patient {number} is well. " + "Patient rests. " * number for number in range(70)]
     values = DecryptedValues()
@@ -209,9 +217,10 @@ def test_notes_that_begin_alike_are_not_each_tried_at_every_sentence():
         values.add(Binary(note.encode()), note)
     assert all(values.ciphertext_shown_by(f"<{note}>") == Binary(note.encode()) for note in notes)
     report = "\n".join(notes)
-    assert sum(map(len, values._candidates_in(report))) < 5 * len(report)
+    assert sum(map(len, values._look_up(report))) < 5 * len(report)
 
 
+@pytest.mark.usefixtures("through_the_index")
 def test_search_for_a_long_uniform_value_is_not_quadratic():
     class Index(dict):
         characters = 0
@@ -228,6 +237,49 @@ def test_search_for_a_long_uniform_value_is_not_quadratic():
         return index.characters
 
     assert cost_of(bytes(20_000)) < 6 * cost_of(bytes(5_000))
+
+
+def test_large_result_is_not_walked_for_a_few_values():
+    class Index(dict):
+        def get(self, prefix):
+            raise AssertionError("the index is asked at each position")
+
+    values = DecryptedValues()
+    values._lengths = Index()
+    values.add(Binary(b"ciphertext"), SSN)
+    scan = bytes(range(256)) * 100
+    assert values.ciphertext_shown_by({"scan": scan}) is None
+    assert values.ciphertext_shown_by({"scan": scan + SSN.encode()}) == Binary(b"ciphertext")
+
+
+@pytest.mark.parametrize("max_scans", [100, 0], ids=["few values", "many values"])
+@pytest.mark.parametrize(
+    ("secret", "result", "is_shown"),
+    [
+        (2027, "2027-01-08T09:30:00Z", False),
+        (2027, "2027-01-08", False),
+        ("2027", "erased at 2027-01-08 09:30:00+00:00 by the clinic", False),
+        ("4821", "2027-01-08T09:30:00.148210", False),
+        (2027, 2027, True),
+        (2027, "expires in 2027", True),
+        (2027, "2027-01-08: the card expires in 2027", True),
+        (BORN, "1985-03-02T00:00:00", True),
+        ("4111111111111111", "card4111111111111111", True),
+        ("4111", "4111-1111-1111-1111", True),
+        ("ann-1985", "ann-1985", False),
+        ("ann-1985", {"ann-1985": "erased"}, False),
+        (1985, ["ann-1985"], False),
+        (1985, ["ann-1985", 1985], True),
+        (SSN, ["ann-1985", SSN], True),
+    ],
+)
+def test_neither_the_key_nor_a_times_digits_are_secret(
+    monkeypatch, max_scans, secret, result, is_shown
+):
+    monkeypatch.setattr(decrypted, "_MAX_SCANS", max_scans)
+    values = DecryptedValues()
+    values.add(Binary(b"ciphertext"), secret)
+    assert (values.ciphertext_shown_by(result, {"ann-1985"}) is not None) is is_shown
 
 
 async def test_encrypting_a_result_sends_no_command(service, clinic):
@@ -283,3 +335,34 @@ async def test_erasure_can_be_repeated_without_the_key(service, clinic, result):
     assert await done(erase("ann")) == result
     clinic.restart()
     assert (await done(erase("ann")), service.runs) == (result, 1)
+
+
+@dataclasses.dataclass
+class Erasure:
+    patient: str
+    at: dt.datetime
+
+
+@pytest.mark.parametrize("key", ["patient", ("ward", "patient")], ids=["plain key", "tuple"])
+@pytest.mark.parametrize(
+    "result",
+    ["bob-17", Erasure("bob-17", BORN.replace(year=2027))],
+    ids=["ID", "model with a time"],
+)
+async def test_erasure_may_return_its_key_and_a_time(service, clinic, key, result):
+    clinic.admit("bob-17", account={"owner": "bob-17"}, card_expires=2027)
+
+    async def erase(ward, patient) -> type(result):
+        await clinic.read(patient)
+        vault = service.db.get_collection(VAULT, write_concern=service.records.write_concern)
+        with saferetry.outside_transaction():
+            await done(vault.delete_one({"_id": clinic.keys[patient]}))
+        return result
+
+    function = service.api.function(erase)
+    function.__annotations__["return"] = type(result)
+    handler = service.app.once(key=key)(function)
+    assert await done(handler("cardiology", "bob-17")) == result
+    clinic.restart()
+    assert await done(handler("cardiology", "bob-17")) == result
+    assert clinic.keys_of_records() == [None]

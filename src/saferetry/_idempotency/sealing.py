@@ -16,6 +16,7 @@ from saferetry._base.steps import Steps
 from saferetry._driver.binding import run_outside_transaction, transaction_of
 from saferetry._driver.decryption import encrypt_like, is_ciphertext
 from saferetry._driver.types import AnySession
+from saferetry._identity.keys import parts_of_key
 from saferetry._transaction.base import Transaction
 from saferetry._values.adapter import data_in
 from saferetry._values.codec import Encoded
@@ -23,14 +24,15 @@ from saferetry._values.serialization import codec_of
 
 
 def sealed_fields(
-    fields: Mapping[str, object], result: Encoded, session: AnySession
+    fields: Mapping[str, object], result: Encoded, key: str, session: AnySession
 ) -> Steps[dict[str, Binary]]:
     """Return the encrypted form of the fields that hold a result, or nothing if they need none."""
     transaction = transaction_of(session)
     if not (isinstance(transaction, Transaction) and transaction.decrypted):
         return {}
     exact = data_in(result.typed["json"]) if result.typed else None  # it shows a `SecretStr` too
-    ciphertext = transaction.decrypted.ciphertext_shown_by([result.plain, exact])
+    # The record's `_id` shows the idempotency key in any case.
+    ciphertext = transaction.decrypted.ciphertext_shown_by([result.plain, exact], parts_of_key(key))
     if ciphertext is None:
         return {}
     client = session.client
