@@ -6,16 +6,17 @@ proof: a path passes if the type is anything but a model whose attributes are al
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import MISSING
 from types import NoneType
-from typing import Annotated, Any, get_args, get_origin
+from typing import Annotated, Any, NewType, get_args, get_origin
 
 from saferetry._base.objects import is_instance
 from saferetry._base.validation import require
 from saferetry._error_details import free_of_data
 from saferetry._identity.argument_paths import ArgumentPath
-from saferetry._values.hints import members_of
+from saferetry._identity.sentinels import is_sentinel
+from saferetry._values.hints import meaning_of, members_behind_aliases
 from saferetry._values.models import (
     dataclass_fields,
     is_mere_model_class,
@@ -23,7 +24,10 @@ from saferetry._values.models import (
     is_pydantic_model,
     pydantic_fields,
 )
+from saferetry._values.protobuf import is_protobuf_class, lacks_field
 from saferetry.errors import ConfigurationError
+
+_MAX_WRAPPERS = 10  # around one type; an alias may refer to itself
 
 
 def check_path(path: ArgumentPath, annotation: Any, subject: str) -> None:
@@ -51,9 +55,10 @@ def check_key_path(path: ArgumentPath, annotation: Any, subject: str) -> None:
 
 
 class DefaultedKeys:
-    """Finds the messages that lack their key, although a model's default has hidden that.
+    """Finds the messages that lack their key, although a default has hidden that.
 
-    A default factory would give each copy another key, and a constant all such messages the same.
+    A default factory would give each copy another key. A constant, such as the 0 of an unset
+    Protobuf field, would give all such messages the same.
 
     Args:
         paths: Those of `key=`. One of several may have a constant, such as a default tenant.
@@ -67,6 +72,8 @@ class DefaultedKeys:
     def __init__(self, paths: Sequence[ArgumentPath], annotation: Any, origin: str) -> None:
         self._origin = origin
         self._paths = []
+        is_protobuf = any(map(is_protobuf_class, _types_at(annotation, ())))
+        self._protobuf_paths = paths if is_protobuf else ()
         for path in paths:
             owners = [
                 owner
@@ -89,29 +96,52 @@ class DefaultedKeys:
             name = path.steps[-1]
             is_field = is_pydantic_model(owner) and name in pydantic_fields(type(owner))
             if is_field and name not in owner.model_fields_set:
-                raise free_of_data(
-                    TypeError(
-                        f"{self._origin}: the idempotency key is {path.text!r}, which this message "
-                        "lacks. A field's default cannot tell its duplicates from other messages"
-                    )
-                )
+                raise self._error_for(path)
+        if self._protobuf_paths:
+            for path in self._protobuf_paths:
+                if not lacks_field(argument, path.steps):
+                    return
+            raise self._error_for(self._protobuf_paths[-1])
+
+    def _error_for(self, path: ArgumentPath) -> Exception:
+        problem = (
+            f"{self._origin}: the idempotency key is {path.text!r}, which this message lacks. A "
+            "field's default cannot tell its duplicates from other messages"
+        )
+        return free_of_data(TypeError(problem))
 
 
 def _types_at(annotation: Any, steps: Sequence[str]) -> list[Any]:
-    """Return the types that the value at a path can have, apart from None; `Any` if unknown."""
-    if get_origin(annotation) is Annotated:
-        return _types_at(get_args(annotation)[0], steps)
-    members = members_of(annotation)
-    if len(members) > 1:
-        return [kind for each in members if each is not NoneType for kind in _types_at(each, steps)]
-    if not steps:
-        return [annotation]
-    if _lacks(annotation, steps[0]):
-        return []
-    field = _fields_of(annotation).get(steps[0]) if _is_model(annotation) else None
+    """Return the types that the value at a path can have, if it has one; `Any` if unknown."""
+    kinds = list(_alternatives_of(annotation))
+    for step in steps:
+        kinds = [
+            each
+            for kind in kinds
+            if not _lacks(kind, step)
+            for each in _alternatives_of(_annotation_of(kind, step))
+        ]
+    return kinds
+
+
+def _alternatives_of(annotation: Any, depth: int = 0) -> Iterator[Any]:
+    """Yield the members of a union without what wraps them, and without None and sentinels."""
+    for member in members_behind_aliases(annotation):
+        if depth == _MAX_WRAPPERS:
+            yield Any
+        elif get_origin(member) is Annotated:
+            yield from _alternatives_of(get_args(member)[0], depth + 1)
+        elif isinstance(member, NewType):
+            yield from _alternatives_of(member.__supertype__, depth + 1)
+        elif member is not NoneType and not is_sentinel(member):
+            yield member
+
+
+def _annotation_of(kind: Any, name: str) -> Any:
+    field = _fields_of(kind).get(name) if _is_model(kind) else None
     if field is None:
-        return [Any]
-    return _types_at(field.annotation if is_pydantic_class(annotation) else field.type, steps[1:])
+        return Any
+    return field.annotation if is_pydantic_class(kind) else field.type
 
 
 def _is_model(kind: Any) -> bool:
@@ -143,10 +173,24 @@ def _has_default(kind: Any, name: str, *, or_constant: bool) -> bool:
     field = _fields_of(kind).get(name) if _is_model(kind) else None
     if field is None:
         return False
-    if is_instance(field.default, "pydantic.fields", "FieldInfo"):  # in a dataclass
-        field = field.default
+    declarations = [field.default if _is_field_info(field.default) else field]  # in a dataclass
+    annotation = _annotation_of(kind, name)
+    # Pydantic applies a default in an alias's `Annotated[...]`, but leaves it out of the field.
+    for _ in range(_MAX_WRAPPERS):
+        if get_origin(meaning := meaning_of(annotation)) is Annotated:
+            annotation, *metadata = get_args(meaning)
+            declarations += filter(_is_field_info, metadata)
+    return any(_declares_default(each, or_constant=or_constant) for each in declarations)
+
+
+def _is_field_info(value: object) -> bool:
+    return is_instance(value, "pydantic.fields", "FieldInfo")
+
+
+def _declares_default(field: Any, *, or_constant: bool) -> bool:
     if field.default_factory not in (None, MISSING):
         # A factory that takes the other fields can derive one ID for all copies.
         return not getattr(field, "default_factory_takes_validated_data", False)
     is_required = field.is_required() if hasattr(field, "is_required") else field.default is MISSING
-    return or_constant and not is_required and field.default not in (None, "")
+    is_no_key = is_required or field.default in (None, "") or is_sentinel(field.default)
+    return or_constant and not is_no_key

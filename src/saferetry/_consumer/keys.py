@@ -8,13 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
+from uuid import NIL
 
 from saferetry._base.blame import UnusableValueError
 from saferetry._base.signatures import signature_of
 from saferetry._consumer.decoding import Decoder, Passing
-from saferetry._consumer.key_content import CONTENT_FIELDS, ContentRule
+from saferetry._consumer.key_content import CONTENT_FIELDS, ContentRule, is_copy
 from saferetry._consumer.key_options import Same, check_fit
 from saferetry._consumer.key_paths import DefaultedKeys, check_key_path, check_path
+from saferetry._consumer.key_types import check_key_type
 from saferetry._driver.types import Document
 from saferetry._error_details import free_of_data
 from saferetry._idempotency.handler import Handler
@@ -22,7 +24,7 @@ from saferetry._idempotency.store import RecordStore
 from saferetry._identity.argument_paths import ArgumentPath
 from saferetry._identity.fingerprint import TIMESTAMP_FIELD
 from saferetry._identity.header_key import HeaderKey
-from saferetry._identity.keys import Key, KeyRule
+from saferetry._identity.keys import Key, KeyRule, composite_key
 from saferetry._kafka.messages import origin_of
 from saferetry.errors import KeyReusedError
 
@@ -33,6 +35,9 @@ ORIGIN_FIELD = "origin"
 COMPARED_FIELDS = (ORIGIN_FIELD, TIMESTAMP_FIELD, *CONTENT_FIELDS)
 
 _MAX_KEY_LENGTH = 1000  # characters; the keys of a batch go into one query
+# What Go, .NET and others send for a UUID that was never set. As 16 bytes, it may be the number 0.
+_NIL_UUID_TEXTS = (str(NIL), NIL.hex)
+_NIL_UUID_KEYS = frozenset({*_NIL_UUID_TEXTS, *(composite_key([x]) for x in _NIL_UUID_TEXTS)})
 
 
 @dataclass(slots=True)
@@ -50,9 +55,9 @@ class TopicKeys:
         topic: The topic's name.
         handler: The topic's handler.
         decoder: The topic's decoder, if it has one.
-        key: The option.
-        same: The option.
-        name: The option.
+        key: The paths, the function or the header from which a message gets its idempotency key.
+        same: The paths or the function that select what a duplicate must repeat.
+        name: The name under which the keys are stored, or None for the topic's.
         records: Returns the app's store, which changes with its client.
 
     Attributes:
@@ -94,6 +99,8 @@ class TopicKeys:
         annotation = Any if decoder is None else decoder.annotation
         for path in self.rule.paths:
             check_key_path(path, annotation, f"{origin}: key")
+            if decoder is not None and (schema := decoder.core_schema) is not None:
+                check_key_type(path, schema, f"{origin}: key")
         for path in () if callable(selection) else selection:
             check_path(path, annotation, f"{origin}: same")
         self._content = ContentRule(selection, origin, takes_messages=passing is Passing.MESSAGE)
@@ -152,6 +159,12 @@ class TopicKeys:
             )
         if ORIGIN_FIELD not in first:  # it counts as done if the topic has asked for that name
             return self._explain_namesake() if self.has_default_name else None
+        if record["_id"]["key"] in _NIL_UUID_KEYS and not is_copy(record, first):
+            return (
+                "this message's idempotency key is the nil UUID, which usually means that its "
+                f"producer has set no ID, and the message at {first[ORIGIN_FIELD]} had it too, "
+                "with other content. If this one is new work, it needs an ID of its own"
+            )
         if (difference := self._content.difference(record, first)) is None:
             return None
         return (
