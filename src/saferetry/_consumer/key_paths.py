@@ -6,7 +6,8 @@ proof: a path passes if the type is anything but a model whose attributes are al
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import MISSING
 from types import NoneType
 from typing import Annotated, Any, NewType, get_args, get_origin
@@ -64,16 +65,27 @@ class DefaultedKeys:
         paths: Those of `key=`. One of several may have a constant, such as a default tenant.
         annotation: The type of the payload.
         origin: The handler's name for error messages.
+        key_of: Derives the key of a decoded value.
 
     Raises:
         ConfigurationError: The default is that of a dataclass, which cannot tell if it was used.
     """
 
-    def __init__(self, paths: Sequence[ArgumentPath], annotation: Any, origin: str) -> None:
+    def __init__(
+        self,
+        paths: Sequence[ArgumentPath],
+        annotation: Any,
+        origin: str,
+        key_of: Callable[[object], str],
+    ) -> None:
         self._origin = origin
+        self._all_paths = paths
         self._paths = []
-        is_protobuf = any(map(is_protobuf_class, _types_at(annotation, ())))
-        self._protobuf_paths = paths if is_protobuf else ()
+        # Only a Protobuf message that has the key of an empty one needs a closer look.
+        self._empty_keys: set[str] = set()
+        for kind in filter(is_protobuf_class, _types_at(annotation, ()) if paths else ()):
+            with contextlib.suppress(Exception):  # such as for an empty string, which is no key
+                self._empty_keys.add(key_of(kind()))
         for path in paths:
             owners = [
                 owner
@@ -89,7 +101,7 @@ class DefaultedKeys:
             if owners:
                 self._paths.append(path)
 
-    def check(self, argument: object) -> None:
+    def check(self, argument: object, key: str) -> None:
         """Raise `TypeError` if the key of a decoded value did not come from its payload."""
         for path in self._paths:
             owner: Any = path.owner_in(argument)
@@ -97,11 +109,8 @@ class DefaultedKeys:
             is_field = is_pydantic_model(owner) and name in pydantic_fields(type(owner))
             if is_field and name not in owner.model_fields_set:
                 raise self._error_for(path)
-        if self._protobuf_paths:
-            for path in self._protobuf_paths:
-                if not lacks_field(argument, path.steps):
-                    return
-            raise self._error_for(self._protobuf_paths[-1])
+        if key in self._empty_keys and all(lacks_field(argument, x.steps) for x in self._all_paths):
+            raise self._error_for(self._all_paths[-1])
 
     def _error_for(self, path: ArgumentPath) -> Exception:
         problem = (

@@ -104,10 +104,12 @@ class TopicKeys:
         for path in () if callable(selection) else selection:
             check_path(path, annotation, f"{origin}: same")
         self._content = ContentRule(selection, origin, takes_messages=passing is Passing.MESSAGE)
-        self._defaulted = DefaultedKeys(self.rule.paths, annotation, origin)
         self._origin = origin
         self._function = f"topic {topic}"
-        self._parameter = handler.first_parameter
+        self._parameter = parameter = handler.first_parameter
+        self._defaulted = DefaultedKeys(
+            self.rule.paths, annotation, origin, lambda value: self.rule.key_of({parameter: value})
+        )
 
     def claim_of(self, app: str, message: Message, argument: object) -> Claim:
         """Derive the key of a message, for which the handler would get `argument`.
@@ -118,7 +120,7 @@ class TopicKeys:
             Exception: The key function has raised it.
         """
         key = self.rule.key_of({self._parameter: message if self.is_in_header else argument})
-        self._defaulted.check(argument)
+        self._defaulted.check(argument, key)
         if len(key) > _MAX_KEY_LENGTH:
             problem = (
                 f"{self._origin}: the idempotency key has {len(key):,} characters, and a topic's "
