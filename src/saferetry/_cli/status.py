@@ -73,6 +73,7 @@ def status(
     - Servers: `kafka_unknown`, `standalone`, `unauthorized`.
     - Missing offsets: `no_offsets`, `offset_missing`, `offset_required`.
     - A changed log: `log_truncated`, `messages_deleted`, `other_cluster`.
+    - An interrupted `seek --forget-keys`: `unfinished_repair`.
     - Consumed messages: `message_stuck`, `failure_streak`, `dead_letters`, `lost_letters`.
     - Published messages: `blocked_topic`, `messages_overdue` (after a minute).
     - After-commit calls and timers: `calls_failing`, `calls_overdue`, `parked_calls`.

@@ -29,6 +29,7 @@ STORED_KINDS = (
     "parked_calls",
     "standalone",
     "unauthorized",
+    "unfinished_repair",
     "unknown_calls",
     "unknown_letters",
 )
@@ -117,6 +118,7 @@ def consumer_problems(report: AppReport) -> Iterator[Problem]:
     """Yield the part of `problems_in` that concerns the app's topics."""
     for topic in report.topics:
         yield from _missing_offsets(topic, report)
+        yield from _unfinished_repair(topic)
         yield from _offset_problems(topic)
         yield from _stuck_messages(topic, report)
         yield from _streak_problems(topic, report)
@@ -171,10 +173,22 @@ def _missing_offsets(topic: TopicReport, report: AppReport) -> Iterator[Problem]
         )
 
 
+def _unfinished_repair(topic: TopicReport) -> Iterator[Problem]:
+    for refusal in (partition.refusal for partition in topic.partitions):
+        if refusal is not None and refusal.fence is not None:
+            # Without --from, the command cannot rewind again if the repair has ended meanwhile.
+            command = Command("seek", (topic.name, "--forget-keys"), needs_kafka=True)
+            remedy = Remedy(f"{refusal.advice}:", command)
+            yield Problem("unfinished_repair", f"{refusal.finding(topic.name, None)}.", [remedy])
+            return  # that command finishes all partitions
+
+
 def _offset_problems(topic: TopicReport) -> Iterator[Problem]:
     for partition in topic.partitions:
         name = f"{topic.name}/{partition.number}"
         if (refusal := partition.refusal) is not None:
+            if refusal.fence is not None:
+                continue
             yield Problem(
                 "log_truncated" if refusal.moved_to is None else "other_cluster",
                 f"{refusal.finding(name, partition.offset)}.",

@@ -16,6 +16,9 @@ class Origin(NamedTuple):
     partition: int
     offset: int
 
+    def __str__(self) -> str:
+        return f"{self.topic}/{self.partition}/{self.offset}"
+
 
 class OriginPrefix(NamedTuple):
     """A topic, one of its partitions, or one message. None stands for any."""

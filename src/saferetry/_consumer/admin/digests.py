@@ -15,9 +15,7 @@ class DigestTable:
     """The digests of messages, each with a text. Close it after use. Not thread-safe."""
 
     def __init__(self) -> None:
-        # A generator that holds the table may be finalized by any thread.
-        self._database = sqlite3.connect(_location(), check_same_thread=False)
-        self._database.execute(f"PRAGMA cache_size = -{_CACHE_KIBIBYTES}")
+        self._database = temporary_database()
         self._database.execute(
             "CREATE TABLE messages (digest TEXT PRIMARY KEY, text TEXT) WITHOUT ROWID"
         )
@@ -47,6 +45,14 @@ class DigestTable:
 def hash_of_value(value: bytes) -> str:
     """Return what identifies a corrected value: its SHA-256, as `sha256sum` prints it."""
     return hashlib.sha256(value).hexdigest()
+
+
+def temporary_database() -> sqlite3.Connection:
+    """Return an empty database that takes a fixed amount of memory, and vanishes when closed."""
+    # A generator that holds it may be finalized by any thread.
+    database = sqlite3.connect(_location(), check_same_thread=False)
+    database.execute(f"PRAGMA cache_size = -{_CACHE_KIBIBYTES}")
+    return database
 
 
 def _location() -> str:

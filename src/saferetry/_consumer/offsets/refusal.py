@@ -7,6 +7,21 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 
+@dataclass(frozen=True, slots=True)
+class Fence:
+    """One partition's part of an unfinished `seek --forget-keys`. See `admin/repair.py`.
+
+    Attributes:
+        id: The same in all partitions of one repair.
+        name: What the topic's keys are stored under.
+        start: The first offset whose key is to be forgotten.
+    """
+
+    id: str
+    name: str
+    start: int
+
+
 @dataclass(frozen=True, kw_only=True, slots=True)
 class Refusal:
     """A finding that is stored with an offset, and stops every consumer until a seek.
@@ -18,11 +33,13 @@ class Refusal:
         moved_to: The Kafka cluster on which the app has since been given offsets for the topic.
         lost_from: The first offset that the log has lost.
         ended_at: The end of the log, when that was below the offset.
+        fence: The repair that has rewound the partition. No other seek ends this refusal.
     """
 
     moved_to: str | None = None
     lost_from: int | None = None
     ended_at: int | None = None
+    fence: Fence | None = None
 
     def as_document(self) -> dict[str, object]:
         """Return the form that is stored."""
@@ -35,6 +52,11 @@ class Refusal:
 
     def finding(self, partition: str, offset: int | None) -> str:
         """Describe what has happened to a partition that was processed up to an offset."""
+        if self.fence is not None:
+            return (
+                f"{partition} has been rewound for a repair that has not finished, so a worker "
+                "would skip messages whose keys are still to be forgotten"
+            )
         if self.moved_to is not None:
             return (
                 f"{partition} was processed up to offset {offset} on this Kafka cluster, but the "
@@ -56,6 +78,8 @@ class Refusal:
     @property
     def advice(self) -> str:
         """What the operator has to decide. The command follows it."""
+        if self.fence is not None:
+            return "Unless the repair's command is still running, finish it"
         if self.moved_to is not None:
             return (
                 "An app that consumes both clusters needs a name for each. To return to this one, "
@@ -72,8 +96,10 @@ def stored_refusal(offset_document: Mapping[str, Any]) -> Refusal | None:
     fields = offset_document.get("refused")
     if fields is None:
         return None
+    fence = fields.get("fence")
     return Refusal(
         moved_to=fields.get("moved_to"),
         lost_from=fields.get("lost_from"),
         ended_at=fields.get("ended_at"),
+        fence=None if fence is None else Fence(fence["id"], fence["name"], fence["start"]),
     )

@@ -1,0 +1,113 @@
+"""What `saferetry seek --forget-keys` tells the operator: the messages to undo, and the plan."""
+
+from typing import TYPE_CHECKING
+
+from saferetry._base.log_limit import Throttle
+from saferetry._cli import output
+from saferetry._cli.consequences import outgoing_effects
+from saferetry._cli.seek_plan import explain_rewind
+from saferetry._registry import Registry
+
+if TYPE_CHECKING:
+    from saferetry._consumer.admin.repair import Plan
+    from saferetry._consumer.admin.used_keys import KeyCounts, OnProgress, UsedKeys
+
+_PROGRESS_INTERVAL = 3.0  # seconds
+
+
+def progress_notes() -> OnProgress:
+    """Return a function that shows long work on standard error, in lines that also suit a log."""
+    throttle = Throttle(_PROGRESS_INTERVAL)
+    throttle.admit()  # so that short work shows nothing
+
+    def on_progress(activity: str, count: int) -> None:
+        if throttle.admit():
+            output.note(f"{activity}: {count:,}")
+
+    return on_progress
+
+
+def list_messages(keys: UsedKeys) -> None:
+    """Print the position and the key of each message that has taken effect."""
+    if keys.counts.found:
+        output.say("These messages have taken effect, under these keys:")
+    for each in keys:
+        remark = "  (with a corrected value)" if each.is_corrected else ""
+        output.verbatim(f"{each.origin}  {output.escape(each.key)}{remark}", indent=2)
+
+
+def list_messages_as_json(keys: UsedKeys) -> None:
+    """Print the same with one object on each line."""
+    for each in keys:
+        output.print_json(
+            {
+                "origin": str(each.origin),
+                "partition": each.origin.partition,
+                "offset": each.origin.offset,
+                "key": each.key,
+                "used": each.used_at.isoformat(timespec="seconds"),
+                "corrected": each.is_corrected,
+            }
+        )
+
+
+def explain_repair(plan: Plan, counts: KeyCounts, registry: Registry | None) -> str:
+    """Print which keys a repair forgets and which stay, and return the question to ask."""
+    if plan.is_begun:
+        output.say(
+            f"This finishes an interrupted repair. Keys left to forget: {counts.found}. The "
+            "partitions are rewound already, so do not undo any writes a second time."
+        )
+        return "Finish the repair?"
+    output.say(
+        f"Keys to forget: {counts.found}. Their messages, which --dry-run lists, will take effect "
+        "again, so undo their writes first."
+    )
+    if counts.messages_without_record:
+        output.say(
+            f"Other messages in the range: {counts.messages_without_record}. A duplicate or a dead "
+            "letter has nothing to undo. But a message whose key has expired, or was not stored "
+            f"under the name {plan.name!r}, also takes effect again, so undo that too."
+        )
+    _explain_kept_keys(plan.name, counts)
+    explain_rewind(plan.targets, registry)
+    question = f"Forget these keys, and repeat their {outgoing_effects(registry)}?"
+    if _repeats_a_seek(plan):
+        output.say(
+            "The latest seek had the same target, and workers have run since. If that was this "
+            "repair, it is finished, and repeating it applies the messages twice."
+        )
+        return f"This rewinds again. {question}"
+    return question
+
+
+def _explain_kept_keys(name: str, counts: KeyCounts) -> None:
+    if counts.last_outside is not None:
+        output.say(
+            f"Keys that stay because their messages lie outside the range: {counts.outside}. The "
+            f"last was used at {counts.last_outside:%Y-%m-%d %H:%M:%S} UTC. If the bad release has "
+            "used some, as after a lag or a redrive, widen the range."
+        )
+    if counts.without_message:
+        output.say(
+            f"Keys that stay because Kafka no longer has their messages: {counts.without_message}. "
+            "Nothing would repeat their writes, so do not undo those."
+        )
+    if counts.of_other_topics:
+        output.say(
+            f"Keys that stay because another topic has used them: {counts.of_other_topics}. Repair "
+            "that topic separately, if it needs it."
+        )
+    if counts.of_functions:
+        output.say(
+            f"Keys that stay because an @app.once function has used them: {counts.of_functions}. "
+            "Their records name no message, and their messages are skipped. Keep their writes, or "
+            f"undo them and run `saferetry records forget MODULE:APP {name} KEY...` for those keys."
+        )
+
+
+def _repeats_a_seek(plan: Plan) -> bool:
+    return any(
+        position.store.seeks[-1:] == [target] and target < position.store.loaded_position.offset
+        for position, target in plan.targets.items()
+    )

@@ -1,0 +1,216 @@
+"""`saferetry seek --forget-keys`: a rewind after which the messages' keys are free again.
+
+There can be too many records for one transaction, and neither order of the two changes survives a
+crash between them. After only the rewind, a worker would skip messages whose writes have been
+undone. After only the deletion, it would apply their late duplicates. So there are three steps:
+
+1. One transaction rewinds the partitions, and gives each a fence, at which workers refuse.
+2. The records are deleted, a page at a time.
+3. One transaction lifts the fences.
+
+The fences hold the plan, so that the next command can finish it. Each page's transaction also
+writes to its partition's fence. A command that another has overtaken therefore cannot delete the
+records that workers have stored since.
+"""
+
+import secrets
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from itertools import batched, groupby
+from typing import Self
+
+from pymongo import UpdateOne
+
+from saferetry._base.steps import Steps
+from saferetry._base.validation import require
+from saferetry._consumer.admin.group import members_of
+from saferetry._consumer.admin.seek import Outcome, Position, set_offsets
+from saferetry._consumer.admin.transaction import Writes, write_atomically
+from saferetry._consumer.admin.used_keys import OnProgress, UsedKey, UsedKeys
+from saferetry._consumer.keys import ORIGIN_FIELD
+from saferetry._consumer.offsets.refusal import Fence
+from saferetry._consumer.offsets.store import offsets_collection
+from saferetry._consumer.processing.redrive_record import RedriveRecords
+from saferetry._driver.types import AnyClient, AnySession, in_session
+from saferetry._idempotency.balancer import require_safe_balancing
+from saferetry._identity.call import CallIdentity
+from saferetry._kafka.config import KafkaConfig
+from saferetry.errors import SafeRetryError
+
+_PAGE_LENGTH = 1_000  # records; with the longest keys, that is a quarter of a command's limit
+
+_OFFSETS_HAVE_MOVED = (
+    "nothing was changed: a worker or another command has moved the offsets since they were "
+    "shown. Stop it, and begin again with --dry-run, because more writes may have to be undone"
+)
+_OVERTAKEN = (
+    "another command has finished this repair or moved its offsets, so this one has stopped. Do "
+    "not repeat it: `saferetry status` shows whether anything is left to do"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """Which keys a repair forgets.
+
+    Attributes:
+        id: Tells its fences from those of any other repair.
+        name: What the keys are stored under.
+        starts: The first offset whose key is forgotten, for some partitions of one topic.
+        is_begun: Whether an earlier command has taken the first step.
+    """
+
+    id: str
+    name: str
+    starts: Mapping[Position, int]
+    is_begun: bool = False
+
+    @classmethod
+    def new(cls, name: str, starts: Mapping[Position, int]) -> Self:
+        """Plan a repair. A partition without a stored offset has used no key, and is left out.
+
+        Raises:
+            ConfigurationError: No partition is left, or an offset does not fit its log.
+        """
+        require(
+            all(position.store.refusal is None for position in starts),
+            "nothing was changed: the stored offsets do not fit this log. First run the seek that "
+            "`saferetry status` prints",
+        )
+        used = {each: start for each, start in starts.items() if each.store.next_offset is not None}
+        require(used, "nothing was changed: no offset is stored, so there is no key to forget")
+        return cls(secrets.token_hex(8), name, used)
+
+    @classmethod
+    def stored_in(cls, positions: Iterable[Position]) -> Self | None:
+        """Return the plan of an unfinished repair of these partitions, if there is one."""
+        fences = {each: fence for each in positions if (fence := each.store.fence) is not None}
+        if (first := next(iter(fences.values()), None)) is None:
+            return None
+        starts = {each: fence.start for each, fence in fences.items() if fence.id == first.id}
+        return cls(first.id, first.name, starts, is_begun=True)
+
+    @property
+    def targets(self) -> dict[Position, int]:
+        """The new offsets. None moves forward, as a time would move a partition that lags."""
+        return {
+            position: min(start, position.store.loaded_position.offset)
+            for position, start in self.starts.items()
+        }
+
+    def is_asked_by(self, starts: Mapping[Position, int]) -> bool:
+        """Return whether a command with these starts repeats the one that has made this plan."""
+        used = {each: start for each, start in starts.items() if each.store.next_offset is not None}
+        return used == self.starts
+
+
+class Repair:
+    """Carries out a plan, or what is left of it.
+
+    Args:
+        client: The app's MongoDB client.
+        database: The app's database.
+        plan: What to do.
+        kafka: The settings of the Kafka clients.
+        on_progress: Is told of each record and message that is read, and of each deleted page.
+    """
+
+    def __init__(
+        self,
+        client: AnyClient,
+        database: str,
+        plan: Plan,
+        kafka: Mapping[str, object],
+        on_progress: OnProgress,
+    ) -> None:
+        first = next(iter(plan.starts))
+        self._client = client
+        self._database = database
+        self._plan = plan
+        self._kafka = kafka
+        self._on_progress = on_progress
+        self._app, self._topic = first.store.app, first.store.topic
+        self._run_steps = first.run_steps
+        self._offsets = offsets_collection(client, database)
+        self._records = first.store.records
+
+    def check(self) -> None:
+        """Refuse early, before the operator undoes anything.
+
+        Raises:
+            ConfigurationError: The balancer can keep half of a transaction, or workers are still
+                adding to what has to be undone. Behind a fence they cannot.
+        """
+        self._run_steps(require_safe_balancing(self._client, self._database))
+        require(
+            self._plan.is_begun or self._topic not in members_of(self._app, self._kafka).topics,
+            f"nothing was changed: the group {self._app!r} is consuming {self._topic!r}, so more "
+            "messages may take effect. Stop its workers first. One that was killed counts until "
+            "its session.timeout.ms has passed",
+        )
+
+    @contextmanager
+    def find_keys(self) -> Iterator[UsedKeys]:
+        """Provide the keys to forget, without changing anything."""
+        redrives = RedriveRecords(self._client, self._database, self._app)
+        config = KafkaConfig(self._app, self._kafka)
+        with closing(UsedKeys(self._plan.name, self._plan.starts, redrives, config)) as keys:
+            keys.search(self._on_progress)
+            yield keys
+
+    def run(self, keys: UsedKeys) -> Outcome:
+        """Take the three steps, or those that are left.
+
+        Raises:
+            SafeRetryError: Someone else has moved the offsets, or Kafka refuses the new ones.
+            PyMongoError: MongoDB has failed, and the repair may be unfinished.
+        """
+        outcome = set_offsets(self._plan.targets, self._app, self._kafka, self._rewind)
+        positions = {position.store.partition: position for position in self._plan.starts}
+        count = 0
+        for partition, of_partition in groupby(keys, lambda key: key.origin.partition):
+            for page in batched(of_partition, _PAGE_LENGTH, strict=False):
+                self._commit(partial(self._delete, positions[partition], page))
+                count += len(page)
+                self._on_progress("Keys forgotten so far", count)
+        lifts = [position.store.lifting_of_fence(self._plan.id) for position in self._plan.starts]
+        self._commit(partial(self._update_all, lifts, _OVERTAKEN))
+        return outcome
+
+    def _rewind(self, targets: Mapping[Position, int]) -> set[Position]:
+        plan = self._plan
+        if not plan.is_begun:
+            seeks = [
+                position.store.fenced_seek(target, Fence(plan.id, plan.name, plan.starts[position]))
+                for position, target in targets.items()
+            ]
+            self._commit(partial(self._update_all, seeks, _OFFSETS_HAVE_MOVED))
+        return set(targets)
+
+    def _delete(
+        self, position: Position, keys: Sequence[UsedKey], session: AnySession
+    ) -> Steps[None]:
+        yield from self._update_all(
+            [position.store.use_of_fence(self._plan.id)], _OVERTAKEN, session
+        )
+        owner = {"app": self._app, "handler": self._plan.name}
+        query = {
+            "_id": {"$in": [{**owner, "key": each.key} for each in keys]},
+            # A key may have expired since it was found, and been used in another partition.
+            ORIGIN_FIELD: {"$in": [str(each.origin) for each in keys]},
+        }
+        yield lambda: self._records.delete_many(query, **in_session(session))
+
+    def _update_all(
+        self, updates: list[UpdateOne], problem: str, session: AnySession
+    ) -> Steps[None]:
+        """Change offsets, and raise `problem` unless each of them is as expected."""
+        result = yield lambda: self._offsets.bulk_write(updates, **in_session(session))
+        if result.matched_count < len(updates):
+            raise SafeRetryError(problem)
+
+    def _commit(self, writes: Writes) -> None:
+        identity = CallIdentity(self._app, "seek", self._plan.id)
+        self._run_steps(write_atomically(self._client, identity, writes))
