@@ -40,19 +40,23 @@ class OnCall:
         path = f"/{self._shop.db.name}?appName={self._shop.name}&"
         self._monkeypatch.setenv("MONGODB_URI", mongod.uri.replace("/?", path))
 
-    def copy(self, heading, *words, program="saferetry"):
-        """Return the arguments of the first command under a heading that has all these words."""
+    def copy(self, heading, *words, program="saferetry", without=()):
+        """Return the arguments of the first command under a heading that has all these words.
+
+        It must have none of the words in `without`.
+        """
         section = re.search(rf"(?ms)^##+ {re.escape(heading)}$(.*?)(?=^##|\Z)", RUNBOOK)[1]
         names = "|".join(map(re.escape, sorted(self.names, key=len, reverse=True)))
         for line in re.findall(rf"(?m)^ *{program} (.+)$", section):
-            if set(words) <= set(shlex.split(line)):
+            found = set(shlex.split(line))
+            if set(words) <= found and found.isdisjoint(without):
                 return shlex.split(re.sub(names, lambda match: self.names[match[0]], line))
         raise AssertionError(f"the runbook has no command with {words} under {heading}")
 
-    def run(self, heading, *words, status=0):
+    def run(self, heading, *words, status=0, without=()):
         """Run a command, confirm it if it asks, and return its output in single spaces."""
         self._monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))
-        code, out, err = self._project.main(*self.copy(heading, *words))
+        code, out, err = self._project.main(*self.copy(heading, *words, without=without))
         assert code == status, out + err
         return " ".join((out + err).split())
 
