@@ -171,6 +171,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         unavailable.append("consumer_protocol")
     if sys.platform != "linux":
         unavailable.append("linux")
+    if sys.version_info < (3, 15):
+        unavailable.append("python_3_15")
     on_request = ("framework", "history", "whole_table")
     unavailable += [mark for mark in on_request if mark not in config.option.markexpr]
     if unavailable:

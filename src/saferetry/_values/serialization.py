@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from decimal import Decimal
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -84,6 +85,13 @@ def stored_form(value: object, client: AnyClient) -> StoredForm:
     if codec.type_registry.codecs:
         codec = codec.with_options(type_registry=TypeRegistry())
     return StoredForm(bson.decode(encoded, codec)["value"], len(encoded) - _BYTES_AROUND_VALUE)
+
+
+def with_dicts(value: object) -> object:
+    """Return a value with a `dict` for each mapping and a list for each tuple, as in BSON."""
+    if isinstance(value, Mapping):
+        return {name: with_dicts(item) for name, item in value.items()}
+    return [with_dicts(item) for item in value] if isinstance(value, list | tuple) else value
 
 
 def is_write_result(value: object) -> bool:
