@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 import pytest
 from pydantic import BaseModel
 
-from saferetry._values.hints import meaning_of, members_behind_aliases
+from saferetry._values.hints import meaning_of, members_behind_aliases, parts_of, without_aliases
 
 
 class Page[T](BaseModel):
@@ -27,6 +27,7 @@ type Tree = int | list[Tree]
 type Circular = Circular
 type Endless = int | Endless
 type Unresolved = Undefined  # noqa: F821
+type Growing[T] = T | Growing[list[T]]
 type Row[*Ts] = tuple[int, *Ts]
 
 
@@ -43,6 +44,8 @@ type Row[*Ts] = tuple[int, *Ts]
         (Pages[int], list[Page[int]]),
         (Noted[int], Annotated[list[int], "note"]),
         (Kind[int], tuple[Literal["a"], int]),
+        (Row[str, bytes], tuple[int, str, bytes]),
+        (Row[()], tuple[int]),
         (Quoted, list[Line]),
         (Tree, int | list[Tree]),
     ],
@@ -52,7 +55,7 @@ def test_an_alias_stands_for_its_value(alias, meaning):
     assert meaning_of(alias) == meaning
 
 
-@pytest.mark.parametrize("annotation", [list[Line], Circular, Unresolved, Row[str, str]], ids=str)
+@pytest.mark.parametrize("annotation", [list[Line], Circular, Unresolved], ids=str)
 def test_what_is_no_alias_or_cannot_be_resolved_stands_for_itself(annotation):
     assert meaning_of(annotation) is annotation
 
@@ -60,3 +63,11 @@ def test_what_is_no_alias_or_cannot_be_resolved_stands_for_itself(annotation):
 def test_the_members_of_nested_aliases_are_members_of_the_union():
     members = members_behind_aliases(Maybe[Maybe[Text] | Unresolved] | Endless)
     assert set(members) == {str, type(None), Unresolved, int, Endless}
+
+
+def test_the_parts_of_an_alias_that_never_ends_are_found():
+    assert {str, list[Line]} <= set(parts_of(Growing[Line]))
+
+
+def test_aliases_are_written_out_until_they_recur():
+    assert without_aliases(dict[Text, Maybe[Tree]]) == dict[str, int | list[Tree] | None]

@@ -16,7 +16,6 @@ from saferetry._base.objects import is_instance
 from saferetry._base.validation import require
 from saferetry._error_details import free_of_data
 from saferetry._identity.argument_paths import ArgumentPath
-from saferetry._identity.sentinels import is_sentinel
 from saferetry._values.hints import meaning_of, members_behind_aliases
 from saferetry._values.models import (
     dataclass_fields,
@@ -26,6 +25,7 @@ from saferetry._values.models import (
     pydantic_fields,
 )
 from saferetry._values.protobuf import is_protobuf_class, lacks_field
+from saferetry._values.sentinels import is_sentinel
 from saferetry.errors import ConfigurationError
 
 _MAX_WRAPPERS = 10  # around one type; an alias may refer to itself

@@ -10,8 +10,8 @@ from saferetry._base.blame import UnusableValueError
 from saferetry._base.objects import is_cached_property
 from saferetry._base.validation import require
 from saferetry._error_details import free_of_data
-from saferetry._identity.sentinels import is_sentinel
 from saferetry._values.models import is_mere_model_class
+from saferetry._values.sentinels import is_sentinel
 
 
 class ArgumentPath:

@@ -24,7 +24,6 @@ from bson.codec_options import TypeRegistry
 
 from saferetry._base.clock import DATE_TYPES
 from saferetry._identity.canonical import MAX_DEPTH, encode, too_deep
-from saferetry._identity.sentinels import is_sentinel, name_of_sentinel
 from saferetry._identity.values import (
     INT64_RANGE,
     Reduced,
@@ -41,6 +40,7 @@ from saferetry._values.protobuf import (
     sent_content_of,
     without_struct,
 )
+from saferetry._values.sentinels import is_sentinel, name_of_sentinel
 from saferetry._values.serialization import STANDARD_CODEC
 from saferetry.errors import ConfigurationError
 
