@@ -14,7 +14,7 @@ from pydantic import AfterValidator, AliasChoices, AliasPath, BaseModel, BeforeV
 from typing_extensions import TypeAliasType, TypedDict
 
 from saferetry._values import decimals
-from saferetry._values.payloads import JsonReader
+from saferetry._values.json_reader import JsonReader
 
 LARGE = "99999999999999.99"
 NUMBERS = list(map(Random(1).uniform, range(100), [99] * 100, strict=True))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from saferetry._base import clock
 from saferetry._base.validation import extra
 from saferetry._values.adapter import MismatchError
-from saferetry._values.payloads import to_json
+from saferetry._values.json_writer import to_json
 from saferetry._values.protobuf import is_protobuf
 
 if TYPE_CHECKING:
