@@ -8,6 +8,7 @@ from pydantic import BaseModel
 from pydantic_core import MISSING
 from typing_extensions import sentinel
 
+from saferetry._outbox.messages import new_message
 from saferetry.errors import ConfigurationError, StoredValueError
 from tests.support.driving import done
 from tests.values.storing import read_back, stored
@@ -26,6 +27,12 @@ class Patch(BaseModel):
 class Change:
     price: Decimal
     email: str | UNSET | None = UNSET
+
+
+@dataclass
+class Update:
+    cents: int
+    email: str | MISSING = MISSING
 
 
 type Lookup = Change | NOT_FOUND
@@ -66,3 +73,7 @@ def test_a_sentinel_that_is_not_the_default_is_refused():
 def test_a_sentinel_that_is_no_longer_declared_does_not_come_back_as_text():
     with pytest.raises(StoredValueError, match="sentinel UNSET is not among"):
         read_back(UNSET, stored_as=str | UNSET, read_as=str | NOT_FOUND)
+
+
+def test_a_published_dataclass_leaves_out_a_missing_field_as_a_model_does():
+    assert new_message("events", Update(5), None, None)["value"] == b'{"cents":5}'

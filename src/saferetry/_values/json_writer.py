@@ -6,10 +6,12 @@ An ObjectId is written as `{"$oid": "..."}`, as in MongoDB's Extended JSON.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import datetime as dt
 import functools
 import json
 import math
+import sys
 from collections import deque
 from collections.abc import Mapping
 from decimal import Decimal
@@ -80,8 +82,13 @@ def _as_data(value: Any, *, as_declared: bool = False) -> object:
 
 
 def _fields_as_data(value: Any, *, as_declared: bool) -> object:
-    fields = fields_of(value).items()
-    data = {name: _as_data(item, as_declared=as_declared) for name, item in fields}
+    # Pydantic leaves out a field that holds its `MISSING`.
+    missing = getattr(sys.modules.get("pydantic_core"), "MISSING", dataclasses.MISSING)
+    data = {
+        name: _as_data(item, as_declared=as_declared)
+        for name, item in fields_of(value).items()
+        if item is not missing
+    }
     if as_declared and has_serialization_rules(value.__class__):
         _require_bare_fields(value, data)
     return data
