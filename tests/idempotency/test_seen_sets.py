@@ -195,8 +195,9 @@ def test_a_large_module_is_parsed_once_for_all_its_handlers(define, monkeypatch)
     parsed = []
     parse = ast.parse
     monkeypatch.setattr(ast, "parse", lambda text: parsed.append(len(text)) or parse(text))
-    one = CORRECT["an in-flight set"]
-    program = define("".join(one.replace("pay", f"pay_{number}") for number in range(50)))
+    one = handler(f"{GUARD}WRITE")
+    handlers = "".join(one.replace("pay", f"pay_{number}") for number in range(50))
+    program = define(f"{handlers}def start(): seen.clear()")
     assert 0 < sum(parsed) <= 2 * len(Path(program.__file__).read_text())
 
 

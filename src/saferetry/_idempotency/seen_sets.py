@@ -29,6 +29,7 @@ from types import CodeType
 from typing import Any
 
 from saferetry._idempotency.source import (
+    FileSurvey,
     Function,
     calls_in,
     definition_of,
@@ -263,6 +264,8 @@ def _survives_rollback(guard: _Guard, definition: Function, function: Callable[.
     if _is_read_as_cache(name, definition):
         return False
     if name.startswith("self.") and _may_renew_self(definition, before_line=guard.line):
+        return False
+    if name in FileSurvey(definition).doubtful:  # this often spares parsing the whole file
         return False
     survey = survey_of(function.__code__.co_filename)
     if name in survey.doubtful:

@@ -80,7 +80,7 @@ def writes_in(function: Function) -> list[ast.Call]:
 
 
 class FileSurvey(ast.NodeVisitor):
-    """What a whole file does with its variables, and which of its functions write to MongoDB.
+    """What a syntax tree does with its variables, and which of its functions write to MongoDB.
 
     Attributes:
         collections: the variables that are created as an ordinary collection in memory.
@@ -89,12 +89,13 @@ class FileSurvey(ast.NodeVisitor):
         writers: the names of the functions that call one of PyMongo's write methods.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, tree: ast.AST) -> None:
         self.collections: set[str] = set()
         self.doubtful: set[str] = set()
         self.writers: set[str] = set()
         self._scope: Function | ast.ClassDef | None = None
         self._measured: frozenset[str] = frozenset()  # by the conditions around the visited node
+        self.visit(tree)
 
     def visit_ClassDef(self, node: ast.ClassDef) -> None:
         self._visit_scope(node)
@@ -195,9 +196,7 @@ def survey_of(filename: str) -> FileSurvey:
 
 @lru_cache(maxsize=4)
 def _survey(lines: tuple[str, ...]) -> FileSurvey:
-    survey = FileSurvey()
-    survey.visit(_parse("".join(lines)))
-    return survey
+    return FileSurvey(_parse("".join(lines)))
 
 
 def _variable(node: ast.expr) -> str:
