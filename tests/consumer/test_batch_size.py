@@ -158,3 +158,12 @@ async def test_hundred_megabytes_of_published_messages_pass_a_small_cache(servic
     assert sizes[:2] == [500, 250]
     assert len(sizes) < 40
     assert caplog.text.count(OVERFLOW) == 1
+
+
+async def test_batches_that_run_out_of_time_do_not_decode_all_waiting_messages(
+    service, sizes, monkeypatch
+):
+    monkeypatch.setattr("saferetry._consumer.processing.batch._MAX_DURATION", -1)
+    define(service, service.insert, 32)
+    assert await failed_among(service, 32) == []
+    assert sizes == [32, 16, 8, 4, *[2] * 27, 1]
