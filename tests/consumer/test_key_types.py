@@ -74,6 +74,17 @@ def test_type_that_is_no_key_is_refused_and_the_remedy_works(kind, name, sent):
     assert [each.sensor for each in seen] == ["a", "b"]
 
 
+@pytest.mark.parametrize("kind", [dt.datetime, dt.time, dt.timedelta, Decimal, float, bool, list])
+def test_remedy_makes_no_key_of_a_missing_value(kind):
+    takes = reading(kind | None)
+    with pytest.raises(ConfigurationError) as error:
+        define(takes)
+    remedy = re.search(r"returns (.+) in its place", str(error.value))[1]
+    app, seen = define(takes, key=eval(f"lambda e: (e.sensor, {remedy})"))  # noqa: S307
+    letters = feed(app, "readings", *[{"sensor": "a", "at": None}] * 2)
+    assert (len(letters), seen) == (2, [])
+
+
 @dataclass
 class Plain:
     sensor: str

@@ -11,13 +11,14 @@ from saferetry._values.core_schemas import WITH_FIELDS, Schema, fields_in, schem
 from saferetry.errors import ConfigurationError
 
 # By the kind of schema: the name of its type, and an expression that makes a key of such a value.
+# Each must raise for None. A bare `str` would give all messages without a value the key "None".
 _CONVERSIONS = {
     "datetime": ("datetime", "{}.isoformat()"),
     "time": ("time", "{}.isoformat()"),
-    "timedelta": ("timedelta", "str({})"),
+    "timedelta": ("timedelta", "str({}.total_seconds())"),
     "decimal": ("Decimal", "str({}.normalize())"),
-    "float": ("float", "str({})"),
-    "bool": ("bool", "str({})"),
+    "float": ("float", "str(float({}))"),
+    "bool": ("bool", "int({})"),
     "list": ("list", "tuple({})"),
 }
 # These return what their inner schema does, or else no value. A "before" validator runs earlier.
