@@ -184,6 +184,28 @@ async def test_call_that_failed_for_such_a_path_in_an_earlier_release_stays_done
         await done(update(Patch(id="a", address=Address(city="Ulm"))))
 
 
+@pytest.mark.parametrize("passed", [(), (UNSET,)], ids=["omitted", "passed"])
+async def test_so_does_one_whose_argument_itself_was_the_sentinel(service, passed):
+    @service.once(same=("address.city",))
+    async def update(key, address=UNSET):
+        return "failed"
+
+    await done(update("k", Address(city="Ulm")))
+    service.records.update_one({}, {"$set": {"arguments": incomparable().digest}})
+    assert (await done(update("k", *passed)), service.runs) == ("failed", 1)
+
+
+async def test_path_that_ends_at_a_sentinel_does_not_repeat_an_incomparable_call(service):
+    @service.once(key="patch.id", same=("patch.address.city",))
+    async def update(patch):
+        return "failed"
+
+    await done(update(Patch(id="a", address=Address(city="Ulm"))))
+    service.records.update_one({}, {"$set": {"arguments": incomparable().digest}})
+    with pytest.raises(KeyReusedError):
+        await done(update(Patch(id="a", address=Address())))
+
+
 def test_template_with_a_service_is_refused_under_its_own_name():
     with pytest.raises(ConfigurationError, match="the argument 'item' is a Template"):
         USES["argument"](greeting(SimpleNamespace()))

@@ -59,8 +59,14 @@ class ArgumentPath:
         Raises:
             UnusableValueError: the argument has nothing at this path.
         """
-        value = argument
-        for step in self.steps:
+        return self._compared_at(argument, self.steps)
+
+    def leads_through_sentinel(self, argument: object) -> bool:
+        """Return whether `compared_in` meets a sentinel before its last step."""
+        return is_sentinel(self._compared_at(argument, self.steps[:-1]))
+
+    def _compared_at(self, value: object, steps: list[str]) -> object:
+        for step in steps:
             if value is None:
                 break
             try:
