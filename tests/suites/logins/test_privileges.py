@@ -129,3 +129,16 @@ def test_the_source_names_no_other_collection():
 def test_the_manual_lists_the_same_privileges():
     rows = re.findall(r"^\| `(saferetry_\w+)` \| (.*) \|$", MANUAL.read_text(), re.MULTILINE)
     assert {name: re.findall(r"\w+", actions) for name, actions in rows} == ACTIONS
+
+
+def test_a_replica_set_needs_no_list_of_collections(secured, database):
+    uri = secured.create_user(database, roles=[])
+    secured.grant(database, {**ACTIONS, "effects": ["insert"]})
+    with MongoClient(uri) as client:
+
+        @App(database, client).once(key="value", name="book")
+        def book(value):
+            client[database].effects.insert_one({"value": value})
+
+        book("paid")
+    assert secured.root[database].effects.distinct("value") == ["paid"]

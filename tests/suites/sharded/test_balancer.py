@@ -4,6 +4,7 @@ Each test expects the refusal on MongoDB 8 only. CI runs the sync tests on 8.0, 
 twins on 8.3. `rollback/test_migrations.py` shows the server's fault.
 """
 
+import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 
@@ -11,13 +12,17 @@ import pytest
 from bson import MaxKey, MinKey
 from pymongo.server_api import ServerApi
 
+from saferetry._cli.doctor import examine
 from saferetry.errors import ConfigurationError
-from tests.support import eventually
+from tests.support import PATIENCE, eventually, random_name
 from tests.support.broker import Broker
 from tests.support.driving import done
 from tests.support.encryption import auto_encryption
+from tests.support.manual import ROOT
 from tests.support.service import sync_only
 from tests.support.shop import FAST_JOIN_SETTINGS
+
+OPERATIONS = (ROOT / "docs/operations.md").read_text(encoding="utf-8")
 
 
 @pytest.fixture
@@ -225,3 +230,92 @@ async def test_a_client_that_cannot_ask_keeps_working(service, handle, database_
     service.connect()
     await done(handle(1))
     assert service.stored() == [1]
+
+
+def grant_actions(admin, login, actions):
+    """Give the user a further role with these actions, by collection; "" is the whole database."""
+    database, role = login["username"], random_name("role")
+    privileges = [
+        {"resource": {"db": database, "collection": collection}, "actions": granted}
+        for collection, granted in actions.items()
+    ]
+    admin.admin.command("createRole", role, privileges=privileges, roles=[])
+    admin.admin.command("grantRolesToUser", login["username"], roles=[role])
+
+
+@pytest.fixture
+def narrow_role(admin, login):
+    """Leave the user only the manual's actions on saferetry's collections, and inserts into `c`."""
+    admin.admin.command("updateUser", login["username"], roles=[])
+    rows = re.findall(r"(?m)^\| `(saferetry_\w+)` \| (.*) \|$", OPERATIONS)
+    actions = {name: re.findall(r"\w+", listed) for name, listed in rows}
+    grant_actions(admin, login, {**actions, "c": ["insert"]})
+
+
+def complete_the_manuals_role(admin, login):
+    rows = re.findall(r"(?m)^\| The whole database.* \| `(\w+)`", OPERATIONS)
+    if rows:
+        grant_actions(admin, login, {"": rows})
+
+
+@pytest.mark.usefixtures("narrow_role")
+async def test_the_manuals_custom_role_is_enough_for_the_check(
+    service, handle, cluster, admin, login, counters, is_unsafe, refused_if_unsafe
+):
+    complete_the_manuals_role(admin, login)
+    with refused_if_unsafe:
+        await done(handle(1))
+    assert service.runs == (0 if is_unsafe else 1)
+
+    cluster.disable_balancing(counters)
+    await done(handle(1))
+    assert service.stored() == [1]
+
+
+@pytest.mark.usefixtures("narrow_role")
+async def test_a_user_who_may_not_list_collections_is_refused_until_that_is_granted(
+    service, handle, admin, login, database_name, is_unsafe
+):
+    remedy = f"grant .* listCollections on the database {database_name}"
+    with pytest.raises(ConfigurationError, match=remedy) if is_unsafe else nullcontext():
+        await done(handle(1))
+    assert service.runs == (0 if is_unsafe else 1)
+
+    grant_actions(admin, login, {"": ["listCollections"]})
+    await done(handle(1))
+    assert service.stored() == [1]
+
+
+@pytest.mark.usefixtures("narrow_role", "counters")
+@pytest.mark.parametrize("case", ["risk accepted", "strict API", "stopped balancer in sight"])
+async def test_a_user_needs_no_list_of_collections_that_the_check_would_not_use(
+    service, handle, admin, login, monkeypatch, case
+):
+    match case:
+        case "risk accepted":
+            monkeypatch.setenv("SAFERETRY_ALLOW_BALANCING", "true")
+        case "strict API":
+            service.client_options["server_api"] = ServerApi("1", strict=True)
+        case _:
+            let_read_config(admin, login)
+    service.connect()
+    await done(handle(1))
+    assert service.stored() == [1]
+
+
+@pytest.mark.usefixtures("narrow_role")
+def test_the_doctor_asks_for_the_action_that_the_check_needs(
+    cluster, admin, login, database_name, is_unsafe, monkeypatch
+):
+    monkeypatch.setattr("saferetry._cli.doctor._TIMEOUT_SECONDS", PATIENCE)
+    uri = cluster.uri(database_name).replace("//", "//{username}:{password}@".format(**login))
+
+    def rights():
+        return next(finding for finding in examine(uri) if finding.topic == "rights")
+
+    assert rights().found.endswith(": listCollections on the whole database") == is_unsafe
+    with monkeypatch.context() as patch:
+        patch.setenv("SAFERETRY_ALLOW_BALANCING", "true")
+        assert not rights().is_wrong
+    complete_the_manuals_role(admin, login)
+    assert not rights().is_wrong
