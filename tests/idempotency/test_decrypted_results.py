@@ -257,7 +257,8 @@ def test_large_result_is_not_walked_for_a_few_values():
     ("secret", "result", "is_shown"),
     [
         (2027, "2027-01-08T09:30:00Z", False),
-        (2027, "2027-01-08", False),
+        (1985, "1985-03-02", True),
+        (4821, "4821-03-15-778", True),
         ("2027", "erased at 2027-01-08 09:30:00+00:00 by the clinic", False),
         ("4821", "2027-01-08T09:30:00.148210", False),
         (2027, 2027, True),

@@ -16,9 +16,8 @@ _PREFIX_GROWTH = 4  # each prefix in the index is this many times as long as the
 _MAX_PREFIX = 256  # characters; in a uniform value, such as zeros, each matches at every position
 _MAX_SCANS = 100  # a scan for one value is several hundred times as fast as a walk with the index
 _UUID_BYTES = 16
-_ISO_TIME = re.compile(
-    r"(?<!\d)\d{4}-(0[1-9]|1[0-2])-[0-3]\d([T ]\d\d:\d\d:\d\d(\.\d{1,9})?)?(?!\d)"
-)
+# Not a bare date, which a handler may have put together from an encrypted year of birth.
+_ISO_TIME = re.compile(r"(?<!\d)\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(\.\d{1,6})?(?!\d)")
 
 
 class DecryptedValues:
