@@ -18,6 +18,8 @@ tests:
         values: 0x60
       - series: saferetry_outbox_items{app="shop", kind="calls"}
         values: 9x60
+      - series: saferetry_outbox_items{app="shop", kind="scheduled"}
+        values: 10000x60
       - series: saferetry_events_total{kind="done", app="shop", handler="add"}
         values: 0+100x60
       - series: saferetry_events_total{kind="paused", app="shop", handler="add"}

@@ -14,12 +14,37 @@ import pytest
 from saferetry._kafka.config import settings_from_environment
 from tests.cli.shop_commands import cli, text_of
 from tests.support import eventually
-from tests.support.manual import BLOCK, ROOT
+from tests.support.manual import ROOT
 
 __all__ = ["cli"]
 
 FAILURES_PAGE = (ROOT / "docs/dead-letters.md").read_text(encoding="utf-8")
 CONSUMER_PAGE = (ROOT / "docs/kafka.md").read_text(encoding="utf-8")
+RETRY_TOPIC = """
+from carrier import CarrierBusy, quote
+
+from saferetry import App, MongoClient
+
+client = MongoClient("mongodb://localhost:27017/shop?replicaSet=rs0&socketTimeoutMS=10000")
+app = App("shipping", client)
+
+
+@app.once(key="order")
+def ship(order):
+    client.get_default_database().parcels.insert_one({"order": order, "price": quote(order)})
+
+
+@app.topic("orders", dead_letters="orders.retry", max_consecutive_failures=None)
+def on_order(message):
+    if message.value() is not None:  # not a tombstone
+        ship(message.key().decode())
+
+
+@app.topic("orders.retry", retry_on=CarrierBusy, max_attempts=2, dead_letters="orders.dead")
+def on_retry(message):
+    if message.value() is not None:
+        ship(message.key().decode())
+"""
 
 
 class Carrier:
@@ -50,12 +75,11 @@ def carrier(monkeypatch):
 
 @pytest.fixture
 def app(shop, mongod, carrier):
-    (source,) = (text for _, name, text in BLOCK.findall(FAILURES_PAGE) if name == "retry_topic.py")
     uri = mongod.uri.replace("/?", f"/{shop.db.name}?")
-    source = re.sub(r'mongodb://[^"]+', uri, renamed(source, shop))
+    source = re.sub(r'mongodb://[^"]+', uri, renamed(RETRY_TOPIC, shop))
     shop.kafka.create_topic(f"{shop.name}.retry")
     namespace = {"__name__": "retry_topic"}
-    exec(source.replace("max_attempts=5", "max_attempts=2"), namespace)
+    exec(source, namespace)
     with namespace["client"]:
         yield namespace["app"]
 
