@@ -19,6 +19,7 @@ control calls `Producer.produce` in its handler, and must do damage. A worker th
 fails the run, which prints its Python stacks, and its native ones if gdb or lldb is installed.
 
 Every tenth message also has a webhook, which may be parked or postponed; see `outbox_calls.py`.
+It sets a timer too, which sets further ones; see `outbox_timers.py`.
 
 The run also fails if a partition stands still for 55 seconds, which a MongoDB that is starved of
 CPU can cause. The report then counts what still waits in Kafka or in the outbox as missing. With
@@ -39,7 +40,7 @@ from typing import Any
 
 from pymongo import MongoClient
 
-from tests.suites.chaos import faults, outbox_faults
+from tests.suites.chaos import faults, outbox_faults, outbox_timers
 from tests.suites.chaos.chain import Chain
 from tests.suites.chaos.forwarding import Forwarding
 from tests.suites.chaos.harness import CONSUMERS, Damage, Fault, Harness, Report
@@ -141,13 +142,16 @@ def outbox_servers(
         with TemporaryDirectory(prefix="saferetry-chaos-") as folder:
             workload = new_workload(mode, settings, Path(folder))
             database, webhooks = workload.database, Webhooks()
+            outbox_timers.enable(Path(folder))
             with workload.watching_output(kafka), webhooks.served(Path(folder)):
                 harness = Harness(kafka, workload, Path(folder))
                 report = harness.run(messages, schedule, partial(has_no_waiting_call, database))
                 calls = database.saferetry_outbox.find({"call": {"$exists": True}})
                 lost_leases = CONSUMERS * len(schedule)
                 report.errors.extend(webhooks.errors(database.effects.find(), calls, lost_leases))
-                print(webhooks, flush=True)
+                firings = list(database.firings.find())
+                report.errors.extend(outbox_timers.errors(database.effects.find(), firings))
+                print(f"{webhooks}\ntimers: {len(firings)} have fired", flush=True)
                 return report, workload.verify(harness.traffic.produced, "read_uncommitted")
 
     with Broker(cluster) as kafka, _TOPOLOGIES[topology](kind) as (new_workload, mongodb_faults):

@@ -23,6 +23,7 @@ from saferetry._runtime.signals import print_stacks_on_signal
 from tests.consumer.worker import Job, keep_reporting
 from tests.suites.chaos.modes import MODES, write_unread, writes_without_reading
 from tests.suites.chaos.outbox_calls import add_webhooks
+from tests.suites.chaos.outbox_timers import add_timers
 
 CONTROL = "control"  # the mode that produces in the handler, without the outbox
 
@@ -31,7 +32,7 @@ BEFORE_COMMIT = "before its Kafka commit"
 AFTER_COMMIT = "after its Kafka commit"
 
 _ROLLBACK_INTERVAL = 1_000  # messages of a partition
-_ROLLBACKS = (1, 20)  # within it; the second message has a webhook
+_ROLLBACKS = (1, 20)  # within it; the second message has a webhook and a timer
 
 
 class RollbackError(Exception):
@@ -83,6 +84,7 @@ def forward(job: Job) -> None:
         publish = Producer({**job.kafka, "enable.idempotence": True, "log_level": 0}).produce
     member = Path(job.assignment)
     record_webhook = add_webhooks(app, member.parent)
+    set_timer = add_timers(app, client[job.name], member.parent)
     rolled_back = set()
 
     @app.topic(job.name, retry_on=RollbackError, **options)
@@ -95,6 +97,7 @@ def forward(job: Job) -> None:
         for effect in effects:
             publish(f"{job.name}.out", json.dumps(effect), key=str(effect["partition"]))
             record_webhook(effect)
+            set_timer(effect)
             position = (effect["partition"], effect["offset"])
             if effect["offset"] % _ROLLBACK_INTERVAL in _ROLLBACKS and position not in rolled_back:
                 rolled_back.add(position)

@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 
+from tests.suites.chaos import outbox_timers
 from tests.suites.chaos.forwarding import OutputDamage, compare
 from tests.suites.chaos.outbox import outbox_servers
 from tests.suites.chaos.outbox_calls import Webhooks, webhook_of
@@ -58,4 +59,17 @@ def test_each_kind_of_damage_to_the_webhooks_is_reported():
         "1 calls were made for a rolled-back attempt",
         "1 calls are missing from the parked ones, or remain without cause",
         "2 calls came against the partner's will",
+    ]
+
+
+def test_each_kind_of_damage_to_the_timers_is_reported():
+    firings = [
+        {"effect": effect, "link": link, "lateness": lateness}
+        for effect, link, lateness in [("a", 0, 0), ("a", 1, -0.1), ("a", 1, 1), ("undone", 0, 0)]
+    ]
+    assert outbox_timers.errors([{"_id": "a", "offset": 10}], firings) == [
+        "1 timers have not fired",
+        "1 timers took effect again",
+        "1 timers were set by a rolled-back attempt",
+        "1 timers fired early",
     ]
