@@ -248,14 +248,23 @@ async def test_a_direct_call_names_after(in_memory):
 def test_an_unsuitable_function_is_refused():
     app = App("shop", MockClient(), database="shop")
 
+    seen = set()
+
     def expire(order): ...
 
     async def expire_async(order): ...
+
+    def expire_unseen(order):
+        if order in seen:
+            return
+        seen.add(order)
+        app.client.shop.expired.insert_one({"order": order})
 
     for function, text in [
         (60, "@app.timer decorates functions, not int"),
         (expire_async, "AsyncMongoClient"),
         (app.once(key="order")(expire), "a timer is a handler already"),
+        (expire_unseen, "skips a write if order is in seen"),
         (tenacity.retry(expire), "tenacity would retry inside the transaction"),
     ]:
         with pytest.raises(ConfigurationError, match=text):

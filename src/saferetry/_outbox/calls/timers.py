@@ -23,6 +23,7 @@ from saferetry._idempotency.decorated import is_decorated
 from saferetry._idempotency.executor import Executor
 from saferetry._idempotency.handler import Handler
 from saferetry._idempotency.invocation import Invocation
+from saferetry._idempotency.seen_sets import check_no_seen_set
 from saferetry._idempotency.store import RecordStore
 from saferetry._identity.call import CallIdentity
 from saferetry._outbox.calls.functions import AfterCommitFunction
@@ -76,6 +77,7 @@ class TimerFunction(AfterCommitFunction):
         self._stores = stores
         self._handler = Handler(function, key=None, retry_on=(), on_failure=None, name=self.name)
         self._handler.check_no_retry_decorator()
+        check_no_seen_set(function, self._handler.origin)
 
     @override
     def check_client(self, client: AnyClient) -> None:
