@@ -308,7 +308,8 @@ def test_the_doctor_asks_for_the_action_that_the_check_needs(
     cluster, admin, login, database_name, is_unsafe, monkeypatch
 ):
     monkeypatch.setattr("saferetry._cli.doctor._TIMEOUT_SECONDS", PATIENCE)
-    uri = cluster.uri(database_name).replace("//", "//{username}:{password}@".format(**login))
+    uri = cluster.uri(database_name, router=0)  # the other mongos would see the grant later
+    uri = uri.replace("//", "//{username}:{password}@".format(**login))
 
     def rights():
         return next(finding for finding in examine(uri) if finding.topic == "rights")
