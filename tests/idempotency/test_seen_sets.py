@@ -87,9 +87,10 @@ LOSING = {
     ),
     "a limited size": handler(f"{GUARD}if len(seen) > 999: seen.clear()\nWRITE"),
     "a set below the handler": handler(f"{GUARD}WRITE".replace("seen", "ids")) + "ids = set()",
-    "a set of another module": handler(f"{GUARD}WRITE".replace("seen", "imported")),
     "a helper that writes": handler(f"{GUARD}AWAIT credit()", "DEF credit(): WRITE"),
-    "an ODM's save": handler(f"{GUARD}AWAIT Payment(event).save()"),
+    "a validation before the write": handler(
+        "if event in seen: return\nif not event: return\nWRITE\nseen.add(event)"
+    ),
     "a bulk write": handler(f"{GUARD}AWAIT db.c.bulk_write([UpdateOne(event, event)])"),
     "an attribute": method(f"{OWN_GUARD}WRITE"),
     "a dataclass's field": method(
@@ -141,6 +142,50 @@ CORRECT = {
     "a cache of reads": handler(
         "if event not in rates: rates[event] = AWAIT db.rates.find_one(event)\nWRITE", "rates = {}"
     ),
+    "a cache of valid items, and a write for the others": handler("""
+        if event not in seen:
+            if not AWAIT db.shops.find_one(event):
+                WRITE
+                return
+            seen.add(event)
+        AWAIT db.orders.insert_one({})
+    """),
+    "a cache of items that an update has not matched": handler(
+        "if event in seen: return\nresult = WRITE\nif result.matched_count: return\nseen.add(event)"
+    ),
+    "a write only if the addition is not reached": handler("""
+        if event in seen: return
+        try:
+            AWAIT db.accounts.find(event).next()
+            seen.add(event)
+            return
+        except StopIteration: pass
+        WRITE
+    """),
+    "a miss that returns before the write of a hit": handler(
+        "if event not in seen:\n  seen.add(event)\n  WRITE\n  return\nWRITE"
+    ),
+    "a set that its own module may clear": handler(
+        f"start_batch()\n{GUARD}WRITE".replace("seen", "imported")
+    ),
+    "an in-flight set that an inherited method releases": method(
+        f"{OWN_GUARD}try: WRITE\nfinally: self.release(event)"
+    ),
+    "a set that is cleared under another name": handler(f"ids = seen\nids.clear()\n{GUARD}WRITE"),
+    "a list of sets that are cleared": handler(
+        f"for each in caches: each.clear()\n{GUARD}WRITE", "caches = [seen]"
+    ),
+    "a set that is cleared unless it is empty": handler(
+        f"if len(seen) > 0: seen.clear()\n{GUARD}WRITE"
+    ),
+    "a file that is saved once": handler(f"{GUARD}thumbnail(event).save(event)"),
+    "only another store's upsert": handler(f"{GUARD}vectors.upsert(event)"),
+    "a write to another cluster beside an ODM's": handler(
+        f"AWAIT Payment(event).save()\n{GUARD}AWAIT archive.c.insert_one(event)"
+    ),
+    "a helper that writes outside the transaction": handler(
+        f"{GUARD}AWAIT audit()", "DEF audit():\n  with saferetry.outside_transaction(): WRITE"
+    ),
     "a write outside the transaction": handler(
         f"{GUARD}with saferetry.outside_transaction(): WRITE"
     ),
@@ -152,12 +197,12 @@ CORRECT = {
 @pytest.mark.parametrize("case", LOSING)
 def test_a_handler_that_would_lose_a_write_is_refused(define, case):
     with pytest.raises(ConfigurationError, match="skips a write if"):
-        define(LOSING[case], imported=set())
+        define(LOSING[case])
 
 
 @pytest.mark.parametrize("case", CORRECT)
 def test_a_correct_handler_is_accepted(define, case):
-    program = define(CORRECT[case])
+    program = define(CORRECT[case], imported=set())
     assert "decorated by saferetry" in repr(getattr(program, "Shop", program).pay)
 
 

@@ -20,10 +20,10 @@ to the manual's rule, whereas a wrong refusal would stop a correct program.
 import ast
 import inspect
 import re
-from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import takewhile
 from opcode import opmap
 from types import CodeType
 from typing import Any
@@ -54,12 +54,12 @@ _HARMLESS_CALLS = re.compile(
     """,
     re.VERBOSE,
 )
-# The names with which ODMs and repositories write.
+# The names with which ODMs and repositories write, but also files and other stores.
 _SAVING_CALLS = re.compile(r"(save|insert|upsert|persist)(_\w+)?")
 # The methods of an object that is a copy of stored data, or that resets itself.
 _RENEWING_METHODS = re.compile(r"(save|reset|reload|refresh)\w*")
 
-_COLLECTION_TYPES = (set, dict, list, deque, OrderedDict)
+_EXITS = (ast.Return, ast.Continue, ast.Break)  # after a `raise`, no write is committed
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class _Guard:
         collection: the source text of the collection.
         addition: the arguments with which `best_effort_on_commit` would add the item.
         on_hit: the statements that run only if the item is found.
-        skipped: those that run only if it is missing, except for the addition.
+        skipped: those that run only if it is missing, and then together with the addition.
         is_in_loop: whether one call of the handler may test several items.
     """
 
@@ -113,9 +113,7 @@ def _find_mistake(function: Callable[..., Any]) -> _Guard | None:
     if opmap["CONTAINS_OP"] not in code.co_code[::2]:  # without `in`, the source need not be read
         return None
     for definition, guard in _guards_of(code, code.co_filename):
-        if _skips_write(guard, definition, code) and _survives_rollback(
-            guard, definition, function
-        ):
+        if _skips_write(guard, definition, code) and _survives_rollback(guard, definition, code):
             return guard
     return None
 
@@ -127,7 +125,7 @@ def _find_mistake(function: Callable[..., Any]) -> _Guard | None:
 def _guards_of(code: CodeType, _filename: str) -> list[tuple[Function, _Guard]]:
     """Return a function's guards on shared variables. Code in two files can compare equal."""
     definition = definition_of(code)
-    if definition is None or "outside_transaction" in code.co_names:
+    if definition is None:
         return []
     own_variables = code.co_varnames + code.co_cellvars
     return [
@@ -184,12 +182,32 @@ def _as_guard(statement: ast.If, following: _Block, *, is_in_loop: bool) -> _Gua
         on_hit, on_miss = on_miss, on_hit
     if on_hit and isinstance(on_hit[-1], ast.Return | ast.Continue):
         on_miss = on_miss + following
+    elif on_miss and isinstance(on_miss[-1], _EXITS):
+        on_hit = on_hit + following
     on_miss = _flattened(on_miss)
-    for candidate in on_miss:
+    for index, candidate in enumerate(on_miss):
         if addition := _as_addition(candidate, item, collection):
-            skipped = [each for each in on_miss if each is not candidate]
+            skipped = _companions_of(on_miss, index)
             return _Guard(statement.lineno, item, collection, addition, on_hit, skipped, is_in_loop)
     return None
+
+
+def _companions_of(block: _Block, index: int) -> _Block:
+    """Return the other statements of a block that are run only together with the one at an index.
+
+    An exit between a write and the addition makes them alternatives. A cache of valid IDs, for
+    example, may store a rejection and return before it adds the ID.
+    """
+    companions = list(takewhile(lambda each: not _may_exit(each), reversed(block[:index])))
+    for statement in block[index + 1 :]:
+        companions.append(statement)
+        if isinstance(statement, _EXITS):
+            break
+    return companions
+
+
+def _may_exit(statement: ast.stmt) -> bool:
+    return any(isinstance(node, _EXITS) for node in ast.walk(statement))
 
 
 def _membership_test(condition: ast.expr) -> ast.Compare | None:
@@ -233,16 +251,19 @@ def _skips_write(guard: _Guard, definition: Function, code: CodeType) -> bool:
         return False
     skipped = set(calls_in(guard.skipped))
     writes = set(writes_in(definition))
+    others = set(calls_in(definition.body)) - skipped
     if skipped_writes := writes & skipped:
-        # Beside writes through `db`, one through `archive` may go to another cluster.
-        usual_roots = set(map(_root_of, writes - skipped))
+        # Beside writes through `db` or an ODM, one through `archive` may go to another cluster.
+        usual_roots = {
+            _root_of(each)
+            for each in others
+            if each in writes or _SAVING_CALLS.fullmatch(last_name(each.func))
+        }
         return not usual_roots or any(_root_of(each) in usual_roots for each in skipped_writes)
     # Another function's write is less certain, and so counts only as all of the handler's work.
-    if not all(_is_harmless(each) for each in calls_in(definition.body) if each not in skipped):
+    if not all(map(_is_harmless, others)):
         return False
     names = {last_name(each.func) for each in skipped if not _is_harmless(each)}
-    if any(map(_SAVING_CALLS.fullmatch, names)):
-        return True
     return bool(names and names & survey_of(code.co_filename).writers)
 
 
@@ -258,22 +279,20 @@ def _root_of(call: ast.Call) -> str:
 # 3. The collection
 
 
-def _survives_rollback(guard: _Guard, definition: Function, function: Callable[..., Any]) -> bool:
+def _survives_rollback(guard: _Guard, definition: Function, code: CodeType) -> bool:
     """Return whether the collection is in memory, and nothing renews it or takes the item out."""
     name = guard.collection
     if _is_read_as_cache(name, definition):
         return False
+    if any(isinstance(node, ast.Try) and node.finalbody for node in ast.walk(definition)):
+        return False  # that is where the ID of running work is released, perhaps by a helper
     if name.startswith("self.") and _may_renew_self(definition, before_line=guard.line):
         return False
     if name in FileSurvey(definition).doubtful:  # this often spares parsing the whole file
         return False
-    survey = survey_of(function.__code__.co_filename)
-    if name in survey.doubtful:
-        return False
-    # The file does not show what an imported name is. `type` does not resolve a lazy import.
-    is_global = name in function.__code__.co_names
-    kind = type(function.__globals__.get(name)) if is_global else None
-    return name in survey.collections or any(kind is each for each in _COLLECTION_TYPES)
+    # An imported collection is not among these, because its own module may clear it.
+    survey = survey_of(code.co_filename)
+    return name in survey.collections and name not in survey.doubtful
 
 
 def _is_read_as_cache(collection: str, definition: Function) -> bool:

@@ -67,8 +67,10 @@ def last_name(node: ast.expr) -> str:
 
 
 def writes_in(function: Function) -> list[ast.Call]:
-    """Return a function's calls of PyMongo's write methods."""
+    """Return a function's calls of PyMongo's write methods, unless it leaves the transaction."""
     calls = calls_in(function.body)
+    if any(last_name(each.func) == "outside_transaction" for each in calls):
+        return []
     # Other stores have a `bulk_write` too, but only PyMongo's takes these operations.
     builds_operations = any(_BULK_OPERATIONS.fullmatch(last_name(each.func)) for each in calls)
     return [
@@ -85,7 +87,8 @@ class FileSurvey(ast.NodeVisitor):
     Attributes:
         collections: the variables that are created as an ordinary collection in memory.
         doubtful: those that may be something else, or may lose an item before a rerun: the file
-            assigns them again, removes from them, or passes them to a function.
+            assigns them again, removes from them, passes them to a function, or refers to them
+            from another variable or collection.
         writers: the names of the functions that call one of PyMongo's write methods.
     """
 
@@ -124,6 +127,7 @@ class FileSurvey(ast.NodeVisitor):
             self.visit(node.value)
 
     def _visit_assignment(self, target: ast.expr, value: ast.expr) -> None:
+        self._doubt(value)  # it can be cleared under its new name
         created = self._variable_created_by(target)
         if created is not None and _is_new_collection(value):
             self.collections.add(created)
@@ -164,6 +168,17 @@ class FileSurvey(ast.NodeVisitor):
             self._on_removal(node.value)
         self.generic_visit(node)
 
+    def visit_List(self, node: ast.List | ast.Tuple | ast.Dict) -> None:
+        for member in node.values if isinstance(node, ast.Dict) else node.elts:
+            self._doubt(member)
+        self.generic_visit(node)
+
+    def visit_Tuple(self, node: ast.Tuple) -> None:
+        self.visit_List(node)
+
+    def visit_Dict(self, node: ast.Dict) -> None:
+        self.visit_List(node)
+
     def visit_Call(self, node: ast.Call) -> None:
         if last_name(node.func) != "len":
             for argument in (*node.args, *(each.value for each in node.keywords)):
@@ -172,8 +187,7 @@ class FileSurvey(ast.NodeVisitor):
 
     def visit_If(self, node: ast.If | ast.While) -> None:
         outer = self._measured
-        lengths = (each for each in calls_in([node.test]) if last_name(each.func) == "len")
-        self._measured |= {_variable(argument) for each in lengths for argument in each.args}
+        self._measured |= _limited_by(node.test)
         self.generic_visit(node)
         self._measured = outer
 
@@ -208,6 +222,17 @@ def _variable(node: ast.expr) -> str:
             return f"self.{name}"
         case _:
             return ""
+
+
+def _limited_by(condition: ast.expr) -> set[str]:
+    """Return the variables whose length a condition compares with a limit, which 0 is not."""
+    variables = set()
+    for node in ast.walk(condition):
+        match node:
+            case ast.Compare(ast.Call(ast.Name("len"), [collection]), comparators=[limit]):
+                if ast.unparse(limit) != "0":
+                    variables.add(_variable(collection))
+    return variables
 
 
 def _is_new_collection(value: ast.expr) -> bool:
