@@ -15,6 +15,7 @@ from typing import Any
 import wrapt
 
 from saferetry._driver.types import Document
+from saferetry.testing._lookup import documents_by_id, key_of
 
 type Storage = OrderedDict[object, Document]  # a collection's documents, by `_id`
 
@@ -78,7 +79,8 @@ def _on_store(original: Callable[..., None], store: Any, args: Any, kwargs: Any)
 def _on_delete(original: Callable[..., None], store: Any, args: Any, kwargs: Any) -> None:
     if (changes := _changes_to(store)) and not changes.order:
         changes.order = list(changes.documents)
-    _on_store(original, store, args, kwargs)
+    # A TTL index passes the `_id` itself, which may be a dict, as that of a record is.
+    _on_store(original, store, (key_of(args[0]),), kwargs)
 
 
 def _on_search(
@@ -88,8 +90,11 @@ def _on_search(
     changes = _changes_to(collection._store)
     if changes is None:
         return matches
+    searched = documents_by_id(collection._store, args[0])
+    if searched is None:
+        searched = changes.documents
     # By identity, because mongomock rounds a datetime in a stored `_id`, but not in its key.
-    keys = {id(document): key for key, document in changes.documents.items()}
+    keys = {id(document): key for key, document in searched.items()}
     return (
         changes.working_copy(key)
         for document in matches
