@@ -9,13 +9,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from rich.console import Console
-from rich.progress import Progress
-
 from saferetry._base.error_codes import classify
 from saferetry._base.tracebacks import handlers_frames
 from saferetry._cli import output
 from saferetry._cli.consequences import outgoing_effects, repeated_effects
+from saferetry._cli.progress import new_display
 from saferetry._consumer.admin.digests import hash_of_value
 from saferetry._registry import Registry
 
@@ -69,8 +67,7 @@ def redrive_with_progress(
     queue: DeadLetterQueue, entries: Iterable[Entry], total: int
 ) -> Counter[bool]:
     """Redrive messages, and count them by whether they have taken effect."""
-    console = Console(stderr=True)
-    progress = Progress(console=console, transient=True, disable=not console.is_terminal)
+    progress = new_display(redirects_output=True)
 
     def on_error(entry: Entry, error: BaseException) -> None:
         progress.stop()
@@ -83,7 +80,7 @@ def redrive_with_progress(
         progress.update(
             task, description=f"Redriving {batch[0].record.origin}{others}", refresh=True
         )
-        console.show_cursor()  # a killed process would leave it hidden
+        progress.console.show_cursor()  # a killed process would leave it hidden
 
     results: Counter[bool] = Counter()
     with _without_logged_failures(), progress:
