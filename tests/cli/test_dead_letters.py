@@ -327,3 +327,14 @@ def test_what_was_discarded_during_the_question_is_reported(
 
 def test_timestamp_in_nanoseconds_is_shown_as_a_number():
     assert format_time(Message("orders", 0, 0, timestamp=(1, 10**18))) == str(10**18)
+
+
+def test_single_messages_can_be_named_beside_a_partition(shop, app, fail, cli):
+    for _ in range(3):
+        fail()
+    first, second, third = listed(cli, app, "origin")
+    topic, _, offset = third.split("/")
+    origins = [first, f"{topic}/00/0{offset}", f"{topic}/1"]
+    named = [word for origin in origins for word in ("--origin", origin)]
+    assert listed(cli, app, "origin", *named) == [first, third]
+    assert listed(cli, app, "origin", *named, "--origin", f"{topic}/0") == [first, second, third]
