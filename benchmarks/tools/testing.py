@@ -201,7 +201,9 @@ def write_with_lost_replies(size: int) -> Work:
 CASES = {
     "make_message: messages": Case(100, make_messages),
     "feed: messages": Case(50, feed_orders),
-    "feed: messages with key=": Case(50, partial(feed_orders, key="order.id", same=("order.account",))),
+    "feed: messages with key=": Case(
+        50, partial(feed_orders, key="order.id", same=("order.account",))
+    ),
     "feed: messages, half failing": Case(20, feed_failures),
     "feed: messages, on a server": Case(20, partial(feed_orders, client_class=MongoClient)),
     "feed_async: messages": Case(50, feed_orders_async),
