@@ -1,7 +1,8 @@
 """A `type` alias in a topic's definition means what its value means."""
 
 import json
-from typing import Annotated, NotRequired, ReadOnly, TypedDict
+from dataclasses import dataclass
+from typing import Annotated, Any, NotRequired, ReadOnly, TypedDict
 
 import pydantic
 import pytest
@@ -114,3 +115,28 @@ def test_each_remedy_for_an_alias_of_text_works(annotation, value, expected):
 def test_a_read_only_item_may_be_absent():
     note = {"text": "x", "undeclared": 1}
     assert received_for(Order | Note, note, value=json.loads) == note
+
+
+@dataclass
+class Wrapped[T]:
+    body: T
+
+
+type Document = dict[str, Any]
+type OrderOrLegacy = Order | Document
+type OrLegacy[T] = T | dict[str, Any]
+type WrappedDocument = Wrapped[Document]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "payload", "expected"),
+    [
+        (OrderOrLegacy, {"cents": 5}, ORDER),
+        (OrderOrLegacy, {"amount": 5}, {"amount": 5}),
+        (OrLegacy[Order], {"cents": 5}, ORDER),
+        (WrappedDocument, {"body": {"cents": 5}}, Wrapped({"cents": 5})),
+    ],
+    ids=str,
+)
+def test_a_dict_deep_behind_aliases_does_not_displace_the_model(annotation, payload, expected):
+    assert received_for(annotation, payload, value=json.loads) == expected
