@@ -133,6 +133,15 @@ CORRECT = {
     "a set that is stored in MongoDB": handler(
         f"{GUARD}WRITE".replace("seen", "ids"), "class StoredSet: ...\nids = StoredSet()"
     ),
+    "an imported set with the name of another function's list": handler(
+        f"{GUARD}WRITE".replace("seen", "environ"),
+        "from os import environ\ndef report(): environ = []",
+    ),
+    "an injected set with the name of another function's list": (
+        "def report(): members = []\ndef register(members):"
+        + textwrap.indent(handler(f"{GUARD}WRITE".replace("seen", "members")), "    ")
+        + "    return pay\npay = register(imported)"
+    ),
     "a hit that writes too": handler(
         "if event in seen:\n  WRITE\n  return\nseen.add(event)\nWRITE"
     ),
@@ -182,6 +191,9 @@ CORRECT = {
     "only another store's upsert": handler(f"{GUARD}vectors.upsert(event)"),
     "a write to another cluster beside an ODM's": handler(
         f"AWAIT Payment(event).save()\n{GUARD}AWAIT archive.c.insert_one(event)"
+    ),
+    "a write to another cluster beside a helper's": handler(
+        f"AWAIT credit()\n{GUARD}AWAIT archive.c.insert_one(event)", "DEF credit(): WRITE"
     ),
     "a helper that writes outside the transaction": handler(
         f"{GUARD}AWAIT audit()", "DEF audit():\n  with saferetry.outside_transaction(): WRITE"

@@ -253,11 +253,14 @@ def _skips_write(guard: _Guard, definition: Function, code: CodeType) -> bool:
     writes = set(writes_in(definition))
     others = set(calls_in(definition.body)) - skipped
     if skipped_writes := writes & skipped:
-        # Beside writes through `db` or an ODM, one through `archive` may go to another cluster.
+        # Beside writes through `db`, an ODM or a helper, one through `archive` may go to another
+        # cluster.
         usual_roots = {
             _root_of(each)
             for each in others
-            if each in writes or _SAVING_CALLS.fullmatch(last_name(each.func))
+            if each in writes
+            or _SAVING_CALLS.fullmatch(last_name(each.func))
+            or last_name(each.func) in survey_of(code.co_filename).writers
         }
         return not usual_roots or any(_root_of(each) in usual_roots for each in skipped_writes)
     # Another function's write is less certain, and so counts only as all of the handler's work.

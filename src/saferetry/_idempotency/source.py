@@ -87,8 +87,8 @@ class FileSurvey(ast.NodeVisitor):
     Attributes:
         collections: the variables that are created as an ordinary collection in memory.
         doubtful: those that may be something else, or may lose an item before a rerun: the file
-            assigns them again, removes from them, passes them to a function, or refers to them
-            from another variable or collection.
+            imports them, has a parameter of that name, assigns them again, removes from them,
+            passes them to a function, or refers to them from another variable or collection.
         writers: the names of the functions that call one of PyMongo's write methods.
     """
 
@@ -151,6 +151,12 @@ class FileSurvey(ast.NodeVisitor):
 
     def visit_Nonlocal(self, node: ast.Nonlocal) -> None:
         self.visit_Global(node)
+
+    def visit_alias(self, node: ast.alias) -> None:
+        self.doubtful.add(node.asname or node.name)
+
+    def visit_arg(self, node: ast.arg) -> None:
+        self.doubtful.add(node.arg)
 
     def visit_Name(self, node: ast.Name) -> None:
         if not isinstance(node.ctx, ast.Load):
