@@ -113,6 +113,15 @@ def test_a_plain_seek_that_has_begun_earlier_does_not_clear_it(incident, at_the_
     assert [(each.next_offset, bool(each.fence)) for each in stores_of(incident)] == [(1, True)] * 2
 
 
+def test_a_seek_on_a_mirror_warns_of_it(incident):
+    incident.interrupt("--from", 1)
+    progress = incident.shop.db.saferetry_progress
+    for document in progress.find({"next": 1}).to_list():
+        progress.delete_one({"_id": document["_id"]})
+        progress.insert_one(document | {"_id": document["_id"] | {"id": "t"}, "cluster": "first"})
+    assert "A repair there is unfinished" in text_of(incident.seek("--from", 1))
+
+
 def test_a_workers_own_refusal_does_not_replace_it(incident):
     incident.interrupt("--from", 1)
     before = incident.stored
