@@ -17,9 +17,11 @@ processes. A worker that exits is replaced so that the run can go on, but the ru
 With `--failures`, the handler raises for some messages after it has written, and `on_failure` must
 get exactly those that also fail by themselves. With `--resends`, the producer sends events again,
 to the same and to other partitions, and the topic's key must let each take effect once. A batch can
-then lose a key to a copy, so the deployment may repeat it. With `--topology sharded`, the effects,
-the offsets and the idempotency records are sharded, and step 4 kills each shard and a mongos.
-`--short` has one broker, and one fault of each other step.
+then lose a key to a copy, so the deployment may repeat it. Before step 5, an operator also undoes
+the latest messages, and rewinds with `seek --forget-keys`, which is killed once.
+
+With `--topology sharded`, the effects, the offsets and the idempotency records are sharded, and
+step 4 kills each shard and a mongos. `--short` has one broker, and one fault of each other step.
 
 During a replica set's faults, `callers` also makes plain calls and calls handlers, and none may
 raise. No error is excused. The manual's limits are avoided instead: there is no `update_many`,
@@ -43,6 +45,7 @@ from typing import Any
 from tests.suites.chaos import faults
 from tests.suites.chaos.events import PLAIN, Stream
 from tests.suites.chaos.harness import Harness, Report
+from tests.suites.chaos.repair import repair_window
 from tests.suites.chaos.resending import Resending
 from tests.suites.chaos.rollout import (
     HANDLER_SECONDS,
@@ -90,6 +93,7 @@ def run_consumers(
             rollout,  # first, so that no aftermath of another fault is blamed on it
             faults.kill_consumer,
             *(mongodb_faults[:1] if is_short else [*broker_faults, *mongodb_faults]),
+            *([partial(repair_window, workload)] if isinstance(workload, Resending) else []),
             faults.suspend_consumer,
         ]
         report = Harness(kafka, workload, Path(folder), stream.value_at).run(messages, schedule)

@@ -33,6 +33,22 @@ class Resending(Service):
             out_of_order=sum(earlier > later for earlier, later in pairwise(numbered)),
         )
 
+    def positions_from(self, start: int) -> set[tuple[int, int]]:
+        """Return the partition and offset of each message that has taken effect, from an offset."""
+        effects = self._database.effects.find({"offset": {"$gte": start}})
+        return {(each["partition"], each["offset"]) for each in effects}
+
+    def undo(self, positions: set[tuple[int, int]]) -> None:
+        """Take back the writes of these messages, which must be the last of their partitions."""
+        for partition in {partition for partition, _ in positions}:
+            offsets = [offset for each, offset in positions if each == partition]
+            query = {"partition": partition, "offset": {"$in": offsets}}
+            self._database.effects.delete_many(query)
+            self._database.failures.delete_many(query)
+            self._database.counters.update_one(
+                {"_id": partition}, {"$inc": {"count": -len(offsets)}}
+            )
+
     def omissions(self) -> list[str]:
         positions = [(each["partition"], each["offset"]) for each in self._database.effects.find()]
         if all(self._stream.event_at(*each) == each for each in positions):

@@ -26,6 +26,8 @@ from tests.suites.chaos.service import (
 HANDLER_SECONDS = 7.0
 SHUTDOWN_TIMEOUT = 25.0
 
+REFERENCE = "tests.suites.chaos.service:create_app"
+
 
 class Service(Numbering):
     """A `Workload` whose processes are `saferetry run`, configured by their environment."""
@@ -37,6 +39,11 @@ class Service(Numbering):
         self._stream = stream
 
     def command(self, member: str) -> list[str]:
+        options = ("--workers", "2", "--shutdown-timeout", str(self.shutdown_timeout))
+        return self.module_command(member, "saferetry", "run", REFERENCE, *options)
+
+    def module_command(self, member: str, *words: str) -> list[str]:
+        """Return the command line that runs a Python module in a process's environment."""
         environment = {
             "MONGODB_URI": f"{self._uri}&appName={member}".replace("/?", f"/{self.name}?"),
             "CHAOS_NAME": self.name,
@@ -49,8 +56,7 @@ class Service(Numbering):
         return [
             str(shutil.which("env")),
             *(f"{variable}={value}" for variable, value in environment.items()),
-            *(sys.executable, "-m", "saferetry", "run", "tests.suites.chaos.service:create_app"),
-            *("--workers", "2", "--shutdown-timeout", str(self.shutdown_timeout)),
+            *(sys.executable, "-m", *words),
         ]
 
     def omissions(self) -> list[str]:
