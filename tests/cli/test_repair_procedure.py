@@ -35,6 +35,11 @@ SERVICE = """
             print(sale, units, idempotency_key, file=calls)
 
 
+    @app.timer
+    def look_again(sale, units):
+        app.client.get_database().looks.insert_one(dict(sale=sale, units=units))
+
+
     @app.topic("{topic}", dead_letters="{topic}.dead", {options})
     def count(sale: Sale):
         if sale.id in {rejected}:
@@ -43,6 +48,7 @@ SERVICE = """
         sold.update_one(dict(_id=sale.id), {{"$inc": dict(units={units})}}, upsert=True)
         app.publish("{topic}.counted", f"{{sale.id}} {units}")
         notify(sale.id, {units})
+        look_again.after(0, sale.id, {units})
 """
 
 
@@ -99,7 +105,8 @@ class Till:
             f"{message.value().decode()} {dict(message.headers())['saferetry-id'].decode()}"
             for message in read_to_end(self.shop.kafka, f"{self.shop.name}.counted")
         ]
-        for lines in calls, published:
+        looks = ["{sale} {units} {_id}".format(**each) for each in self.shop.db.looks.find()]
+        for lines in calls, published, looks:
             units_by_id = defaultdict(dict)
             for sale, units, identifier in map(str.split, lines):
                 units_by_id[sale][identifier] = int(units)
