@@ -65,9 +65,9 @@ def explain_repair(plan: Plan, counts: KeyCounts, registry: Registry | None) -> 
     )
     if counts.messages_without_record:
         output.say(
-            f"Other messages in the range: {counts.messages_without_record}. A duplicate or a dead "
-            "letter has nothing to undo. But a message whose key has expired, or was not stored "
-            f"under the name {plan.name!r}, also takes effect again, so undo that too."
+            f"Other messages in the range: {counts.messages_without_record}. They are duplicates "
+            "or dead letters, with nothing to undo, unless keys have expired or were not stored "
+            f"under the name {plan.name!r}. Their messages would take effect again too."
         )
     _explain_kept_keys(plan.name, counts)
     explain_rewind(plan.targets, registry)
