@@ -1,7 +1,8 @@
 """Which keys `saferetry seek --forget-keys` forgets, and what then takes effect."""
 
 import json
-from datetime import UTC, datetime
+import tracemalloc
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from confluent_kafka import TopicPartition
@@ -370,6 +371,33 @@ def test_the_records_are_read_once_by_id_and_long_work_shows_its_progress(room, 
     for line in "Records read: 7", f"compared in {room.shop.name}/0: 5", "forgotten so far: 4":
         assert line in result.stderr
         assert line not in result.stdout
+
+
+@extended
+def test_the_memory_does_not_grow_with_the_records_that_stay(room, monkeypatch):
+    monkeypatch.setattr(used_keys, "_PAGE_LENGTH", 100)
+    room.send("ab")
+    room.work()
+    name, now = room.shop.name, datetime.now(UTC)
+
+    def peak_beside(numbers):
+        room.shop.db.saferetry_records.insert_many(
+            {
+                "_id": {"app": name, "handler": name, "key": str(number)},
+                "origin": f"{name}/{number % 2}/{number}",  # half are of a former log's range
+                "created": now - timedelta(seconds=number),
+            }
+            for number in numbers
+        )
+        tracemalloc.start()
+        try:
+            assert [each["key"] for each in room.dry_run("--from", 1)] == ["b"]
+            return tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    few = peak_beside(range(500))
+    assert peak_beside(range(500, 20_000)) - few < 20 * 20_000  # a record takes over 500 bytes
 
 
 @extended

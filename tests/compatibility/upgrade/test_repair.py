@@ -1,7 +1,7 @@
 """`seek --forget-keys` is killed after each of its writes, and workers are started in between.
 
 They are of this release and of the last one. The replica set has three members and logins, and in
-the sharded cluster the records and the offsets lie on both shards.
+the sharded cluster the records and the offsets are sharded by hash.
 """
 
 import json
