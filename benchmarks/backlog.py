@@ -6,7 +6,7 @@ until another process reads each partition's last order with a majority read con
 includes all fetching and no start-up. Afterwards the stored data is checked.
 
 The time includes one short list for each partition of a `batch=True` handler, whose lists begin
-small.
+small. The server's CPU time is what `serverStatus` reports for the same period.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from multiprocessing.synchronize import Event
 from typing import Any
 
 import pymongo
-from confluent_kafka import Producer
+from confluent_kafka import ConsumerGroupState, Producer
 from pymongo.database import Database
 
 from benchmarks.consumers import Job, consume_with_app, consume_with_pymongo
@@ -40,6 +40,7 @@ LARGE_BACKLOG = 12_000
 
 _TIMEOUT = 180.0  # seconds
 _CHECK_INTERVAL = 0.02  # seconds; a shorter one would take CPU time from the consumer
+_SETTLING_TIME = 0.5  # seconds in which a group's members begin to fetch their new partitions
 
 
 @dataclass(frozen=True)
@@ -50,6 +51,8 @@ class Variant:
         consume: Works on a job until the event is set, in a process of its own.
         messages: The backlog of each measurement.
         warm_up: The backlog of a first run, which is not counted; by default a quarter of that.
+        group: If each worker is a member of a consumer group, that group's name, with `{}` for the
+            job's. The backlog appears only when each member has its share of the partitions.
     """
 
     name: str
@@ -59,6 +62,7 @@ class Variant:
     workers: int = 1
     warm_up: int | None = None
     is_exactly_once: bool = False
+    group: str | None = None
 
 
 def plain_loop(workload: Workload, workers: int = 1) -> Variant:
@@ -104,12 +108,14 @@ class Comparison:
 
     Attributes:
         rates: The messages a second in each round, by variant and network.
+        server_cpu: Likewise, the primary's seconds of CPU time for each message.
     """
 
     def __init__(
         self, variants: Sequence[Variant], broker: Broker, uris: dict[str, str], scale: float
     ) -> None:
         self.rates = {variant: {network: [] for network in NETWORKS} for variant in variants}
+        self.server_cpu = {variant: {network: [] for network in NETWORKS} for variant in variants}
         self._broker = broker
         self._uris = uris
         self._scale = scale
@@ -145,14 +151,19 @@ class Comparison:
         """Measure each variant on each network, and report the progress on stderr."""
         for network in NETWORKS:
             for variant, rates in self.rates.items():
-                rate = self._measure(variant, network, variant.messages)
+                rate, server_cpu = self._measure(variant, network, variant.messages)
                 rates[network].append(rate)
+                self.server_cpu[variant][network].append(server_cpu)
                 label = f"{network}, {variant.workload.name}: {variant.name}"
                 print(f"{rate:8,.0f} messages/s  {label}", file=sys.stderr)
 
     def rate(self, variant: Variant, network: str) -> float:
         """Return a variant's median of messages a second."""
         return statistics.median(self.rates[variant][network])
+
+    def server_microseconds(self, variant: Variant, network: str) -> float:
+        """Return a variant's median of the primary's CPU time for each message."""
+        return 1e6 * statistics.median(self.server_cpu[variant][network])
 
     def ratio(self, variant: Variant, network: str, reference: Variant | None = None) -> float:
         """Return the median of the rounds' ratios to a reference, by default to the plain loop."""
@@ -175,8 +186,8 @@ class Comparison:
         """Return the ratios on all networks as text."""
         return " / ".join(f"{self.ratio(variant, each, reference):.2f}" for each in NETWORKS)
 
-    def _measure(self, variant: Variant, network: str, messages: int) -> float:
-        """Return the messages a second of one run, whose data has been checked."""
+    def _measure(self, variant: Variant, network: str, messages: int) -> tuple[float, float]:
+        """Run once and check the data. Return the rate, and the server's CPU time for a message."""
         name = random_name("speed")
         count = max(PARTITIONS, round(messages * self._scale))
         first, backlog = range(PARTITIONS), range(PARTITIONS, PARTITIONS + count)
@@ -194,16 +205,48 @@ class Comparison:
             _wait_until_stored(database, first, run)
             if database.orders.count_documents({}) != len(first):
                 raise RuntimeError(f"{variant.name} reads uncommitted messages")
-            started = time.perf_counter()
+            shares = self._wait_for_shares(variant, name)
+            started, cpu_before = time.perf_counter(), self._server_seconds()
             self._producer.commit_transaction(_TIMEOUT)
             _wait_until_stored(database, backlog[-PARTITIONS:], run)
-            seconds = time.perf_counter() - started
+            seconds, cpu = time.perf_counter() - started, self._server_seconds() - cpu_before
+            if self._shares(variant, name) != shares:
+                raise RuntimeError(f"the group of {variant.name} has rebalanced during the run")
+            if len(shares) > 1:
+                counts = [sum(each % PARTITIONS in its for each in backlog) for its in shares]
+                print(f"{'':8} {variant.name}: its members have stored {counts}", file=sys.stderr)
         finally:
             self._stop.set()
         run.result()
         variant.workload.check(database, range(backlog.stop))
         self._observer.drop_database(name)
-        return count / seconds
+        return count / seconds, cpu / count
+
+    def _server_seconds(self) -> float:
+        usage = self._observer.admin.command("serverStatus")["extra_info"]
+        return (usage["user_time_us"] + usage["system_time_us"]) / 1e6
+
+    def _shares(self, variant: Variant, name: str) -> list[set[int]]:
+        """Return the partitions of each member of a variant's group, if it has a stable one."""
+        if variant.group is None:
+            return []
+        [future] = self._broker.admin.describe_consumer_groups(
+            [variant.group.format(name)]
+        ).values()
+        group = future.result()
+        if group.state is not ConsumerGroupState.STABLE:
+            return []
+        members = sorted(group.members, key=lambda member: member.member_id)
+        return [{each.partition for each in one.assignment.topic_partitions} for one in members]
+
+    def _wait_for_shares(self, variant: Variant, name: str) -> list[set[int]]:
+        """Wait for all members. The first keeps every partition until its next heartbeat."""
+        if variant.group is None:
+            return []
+        expected = [PARTITIONS // variant.workers] * variant.workers
+        eventually(lambda: list(map(len, self._shares(variant, name))) == expected, _TIMEOUT, 0.1)
+        time.sleep(_SETTLING_TIME)
+        return self._shares(variant, name)
 
     def _produce_uncommitted(self, topic: str, numbers: range) -> None:
         self._producer.begin_transaction()

@@ -1,7 +1,11 @@
 """Measure saferetry beside a plain loop, FastStream and MongoDB's Kafka Connect sink.
 
-All run warm, with one thread or task, on loopback and with a network delay to MongoDB. The result
-is the median over the rounds. It is also written as JSON, for `benchmarks.peers.chart`.
+All run warm, on loopback and with a network delay to MongoDB. Each has one thread or task, and the
+keyed batch and the sink also run with two. The result is the median over the rounds. It is also
+written as JSON, for `benchmarks.peers.chart`.
+
+The server's CPU time for a message limits any client: on this machine's cores, none that sends the
+same commands can exceed the *ceiling*, even if it and the broker took no time at all.
 """
 
 from __future__ import annotations
@@ -13,6 +17,7 @@ import platform
 import sys
 import time
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
@@ -31,9 +36,9 @@ from benchmarks.backlog import (
 )
 from benchmarks.consumers import consume_with_keys
 from benchmarks.kafka import BATCH_UPSERTS, BUFFERED_SALES, BUFFERED_UPSERTS, SINGLE_UPSERTS
-from benchmarks.peers.connect import connect_worker, consume_with_connect, sink_version
+from benchmarks.peers.connect import GROUP, connect_worker, consume_with_connect, sink_version
 from benchmarks.peers.fast_stream import consume_with_faststream
-from benchmarks.relay import LOOPBACK, NETWORKS, mongodb_uris
+from benchmarks.relay import DELAY, LOOPBACK, NETWORKS, mongodb_uris
 from benchmarks.workloads import SALE, UPSERT
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster
@@ -44,9 +49,19 @@ JVM_WARM_UP = 80_000  # messages, so that the JVM has compiled the sink's code
 KEYED_UPSERTS = Variant(
     "@app.topic, batch=True, key=", UPSERT, consume_with_keys, LARGE_BACKLOG, is_exactly_once=True
 )
+KEYED_WITH_TWO = replace(KEYED_UPSERTS, name=f"{KEYED_UPSERTS.name}, 2 workers", workers=2)
 
 
-def variants_with(sink: Variant) -> list[Variant]:
+def sinks_at(port: int) -> tuple[Variant, Variant]:
+    """Return the sink with one task and with two, which share a JVM and so its warm-up."""
+    consume = partial(consume_with_connect, port=port)
+    sink = Variant("Kafka Connect sink", UPSERT, consume, LARGE_BACKLOG, group=GROUP)
+    return replace(sink, warm_up=JVM_WARM_UP), replace(
+        sink, name=f"{sink.name}, 2 tasks", workers=2
+    )
+
+
+def variants_with(keyed_and_sinks: list[Variant]) -> list[Variant]:
     """Return all variants, with those that are compared next to each other."""
     return [
         plain_loop(SALE),
@@ -55,10 +70,10 @@ def variants_with(sink: Variant) -> list[Variant]:
         Variant("FastStream", UPSERT, consume_with_faststream, SMALL_BACKLOG),
         SINGLE_UPSERTS,
         BUFFERED_UPSERTS,
-        KEYED_UPSERTS,
-        sink,
+        *keyed_and_sinks,
         BATCH_UPSERTS,
         plain_bulk_loop(UPSERT),
+        plain_loop(UPSERT, workers=2),
     ]
 
 
@@ -99,23 +114,43 @@ def describe_results(comparison: Comparison) -> list[dict[str, object]]:
             "variant": variant.name,
             "exactly_once": variant.is_exactly_once,
             "messages_per_second": {each: comparison.rate(variant, each) for each in NETWORKS},
-            "over_plain_loop": {each: comparison.ratio(variant, each) for each in NETWORKS},
+            "server_microseconds": {
+                each: comparison.server_microseconds(variant, each) for each in NETWORKS
+            },
             "rounds": rounds,
         }
         for variant, rounds in comparison.rates.items()
     ]
 
 
-def print_summary(comparison: Comparison, sink: Variant) -> None:
+def print_server_costs(comparison: Comparison, variants: list[Variant]) -> None:
+    heading = f"{LOOPBACK} / {DELAY}"
+    print(f"\n{heading:44}{'messages/s':>18}{'mongod CPU, µs':>18}{'ceiling':>18}")
+    for variant in variants:
+        rates = [comparison.rate(variant, each) for each in NETWORKS]
+        costs = [comparison.server_microseconds(variant, each) for each in NETWORKS]
+        ceilings = [os.process_cpu_count() * 1e6 / cost for cost in costs]
+        pairs = (" / ".join(f"{x:,.0f}" for x in pair) for pair in (rates, costs, ceilings))
+        print(f"{variant.name:44}" + "".join(f"{pair:>18}" for pair in pairs))
+
+
+def print_summary(comparison: Comparison, sink: Variant, sink_with_two: Variant) -> None:
     rows = (
         ("buffered batches of 100, insert and $inc, over a plain loop", BUFFERED_SALES, None),
         ("buffered batches of 500, one upsert, over Kafka Connect", BUFFERED_UPSERTS, sink),
         ("batch=True, one upsert, over Kafka Connect", BATCH_UPSERTS, sink),
         ("batch=True with a key, one upsert, over Kafka Connect", KEYED_UPSERTS, sink),
+        ("the same with two workers, over Kafka Connect", KEYED_WITH_TWO, sink),
+        (
+            "the same with two workers, over Kafka Connect with two tasks",
+            KEYED_WITH_TWO,
+            sink_with_two,
+        ),
     )
     print()
     for label, variant, reference in rows:
-        print(f"{label:80}{comparison.format_ratios(variant, reference):>18}")
+        if variant in comparison.rates:
+            print(f"{label:80}{comparison.format_ratios(variant, reference):>18}")
 
 
 def main() -> None:
@@ -125,6 +160,7 @@ def main() -> None:
     parser.add_argument(
         "--time-limit", type=float, default=280, help="seconds; leaves out rounds that do not fit"
     )
+    parser.add_argument("--keyed", action="store_true", help="only the keyed batch and the sink")
     options = parser.parse_args()
     deadline = time.monotonic() + options.time_limit
     options.output.parent.mkdir(parents=True, exist_ok=True)
@@ -134,15 +170,18 @@ def main() -> None:
         connect_worker(broker.address) as port,
     ):
         setup = describe_setup(uris[LOOPBACK], port, options)
-        consume = partial(consume_with_connect, port=port)
-        sink = Variant("Kafka Connect sink", UPSERT, consume, LARGE_BACKLOG, warm_up=JVM_WARM_UP)
-        with closing(Comparison(variants_with(sink), broker, uris, options.scale)) as comparison:
+        sink, sink_with_two = sinks_at(port)
+        keyed_and_sinks = [KEYED_UPSERTS, sink, KEYED_WITH_TWO, sink_with_two]
+        variants = keyed_and_sinks if options.keyed else variants_with(keyed_and_sinks)
+        with closing(Comparison(variants, broker, uris, options.scale)) as comparison:
             comparison.warm_up()
             run_rounds(comparison, options.rounds, deadline)
     report = {**setup, "results": describe_results(comparison)}
     options.output.write_text(json.dumps(report, indent=2) + "\n")
-    comparison.print_rates()
-    print_summary(comparison, sink)
+    if not options.keyed:
+        comparison.print_rates()
+    print_server_costs(comparison, keyed_and_sinks)
+    print_summary(comparison, sink, sink_with_two)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""MongoDB's Kafka Connect sink, as one task of a standalone worker on 127.0.0.1."""
+"""MongoDB's Kafka Connect sink, as tasks of a standalone worker on 127.0.0.1."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ from saferetry._lab.ports import reserve_port
 from saferetry._lab.process import LabError, Process
 from tests.support import eventually
 from tests.support.kafka_distribution import find_java, libraries
+
+GROUP = "connect-{}"  # the consumer group of a sink's tasks, by the sink's name
 
 _POM = Path(__file__).with_name("connect-pom.xml")
 _HOST = "127.0.0.1"
