@@ -51,19 +51,22 @@ run_steps() {
   fi
 }
 
-# with_history COMMAND... runs a command that unpacks releases from the git history, unless the checkout lacks them.
+# last_release prints the commit of the last release.
+last_release() {
+  "$BIN/python" -c '
+from tests.compatibility.upgrade.releases import COMMITS, LAST
+print(COMMITS[LAST])'
+}
+
+# with_history COMMAND... runs a command that needs the last release from the git history, unless the checkout lacks it.
 with_history() {
-  local commits commit
+  local commit
   make --silent mongod
-  commits=$("$BIN/python" -c '
-from tests.compatibility.upgrade.releases import COMMITS
-print(*COMMITS.values())')
-  for commit in $commits; do
-    if ! git cat-file -e "$commit:src" 2>/dev/null; then
-      echo "WARNING: this checkout lacks the release in commit $commit. Get it with: git fetch --unshallow" >&2
-      return "$NOT_RUN"
-    fi
-  done
+  commit=$(last_release)
+  if ! git cat-file -e "$commit:src" 2>/dev/null; then
+    echo "WARNING: this checkout lacks the release in commit $commit. Get it with: git fetch --unshallow" >&2
+    return "$NOT_RUN"
+  fi
   "$@"
 }
 
@@ -73,7 +76,7 @@ test_client() {
 tests/retry/test_explicit_sessions.py tests/transaction/test_replay.py tests/rerun/test_rerunner.py"
 }
 
-# test_rolling_deploy [VARIABLE=VALUE...] runs the last release beside this one, a downgrade, and the migration of markers.
+# test_rolling_deploy [VARIABLE=VALUE...] runs the last release beside this one, and a downgrade.
 test_rolling_deploy() {
   with_history make test-kafka MARKS=history WORKERS=3 PYTEST_ARGS=tests/compatibility/upgrade "$@"
 }
