@@ -1,7 +1,5 @@
 """What an app consists of, for `App` itself, the command line and the test utilities."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from saferetry._consumer.topic import Topic

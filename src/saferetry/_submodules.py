@@ -1,7 +1,5 @@
 """Makes `from saferetry.collection import Collection` and its kind import PyMongo's modules."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from types import ModuleType

@@ -4,7 +4,7 @@ Both get the same metrics; see "Metrics" in the manual.
 Alert on the kinds "gave_up", "failed", "paused", "blocked", "parked", "unready" and "stopped".
 """
 
-from __future__ import annotations
+from __future__ import annotations  # public signatures name classes that are not imported
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial

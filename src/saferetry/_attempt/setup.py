@@ -1,7 +1,5 @@
 """Work that a process does once for a client, such as creating an index, whoever asks first."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Callable

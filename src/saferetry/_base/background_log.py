@@ -4,8 +4,6 @@ An application may create its client under a lock, and its log handler may take 
 the same client. Plain PyMongo logs nothing in its constructor, so such a program is correct.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import threading

@@ -3,8 +3,6 @@
 Read a schedule through the module, as in `backoff.OPERATION`, so that a test can replace it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 Call these through the module, as in `clock.monotonic()`, so that a test can replace them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import time

@@ -4,8 +4,6 @@ uWSGI forks its workers in C, and by default does not tell Python. Such a fork s
 changed process id, which each client checks before it starts a session or selects a server.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Keeps a problem that lasts long, or that affects thousands of calls, from flooding the log."""
 
-from __future__ import annotations
-
 import logging
 import math
 

@@ -7,8 +7,6 @@ The same holds for the signature of the cluster time, which a client sends with 
 keeps the latest time that it has seen, even if a restored cluster has never had that time's key.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass

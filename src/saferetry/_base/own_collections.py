@@ -4,8 +4,6 @@ The stores take their names from here and `saferetry doctor` the privileges, so 
 cannot be added without them.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

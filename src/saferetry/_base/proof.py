@@ -3,8 +3,6 @@
 An operation gives the proof. Whatever consists of several operations takes it away again.
 """
 
-from __future__ import annotations
-
 from saferetry._base.steps import Steps
 from saferetry._base.tracebacks import chain_of
 from saferetry.errors import _CHANGED_NOTHING, _hides_a_write, may_have_been_applied

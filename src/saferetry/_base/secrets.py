@@ -1,7 +1,5 @@
 """Keeps passwords out of error trackers, which send the `repr` of each variable in a traceback."""
 
-from __future__ import annotations
-
 import re
 import sys
 import traceback

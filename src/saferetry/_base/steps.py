@@ -15,8 +15,6 @@ them. Both send each result back into the generator, or throw the exception into
 as `await f()`, and `yield from g()` as `await g()`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

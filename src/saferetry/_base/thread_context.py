@@ -8,8 +8,6 @@ Within a thread, an inherited context looks like one that was passed on purpose.
 can tell them apart: it is where the context is inherited, and it leaves any other alone.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

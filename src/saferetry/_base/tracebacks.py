@@ -1,7 +1,5 @@
 """Following, shortening and printing a chain of exceptions."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Awaitable, Iterator
 from contextlib import suppress

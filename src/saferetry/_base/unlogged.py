@@ -1,7 +1,5 @@
 """Keeps an event out of the log where its source writes a more informative record."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

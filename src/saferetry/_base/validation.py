@@ -1,7 +1,5 @@
 """Validation of user input and optional dependencies."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Warnings about a program's design, which each process logs only once."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Hashable
 

@@ -4,8 +4,6 @@ Which after-commit functions a handler calls, and whether it publishes, shows on
 the commands name all the app's functions, and allow for published messages.
 """
 
-from __future__ import annotations
-
 from saferetry._registry import Registry
 
 

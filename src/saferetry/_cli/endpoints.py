@@ -1,7 +1,5 @@
 """The HTTP endpoints of `saferetry run`: `/livez`, `/readyz` and `/metrics`."""
 
-from __future__ import annotations
-
 import re
 import socket
 import socketserver

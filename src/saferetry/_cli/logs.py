@@ -1,7 +1,5 @@
 """The log of `saferetry run`: text for people, or a JSON object a line for collectors."""
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

@@ -4,8 +4,6 @@ A command declares `reference: AppReference`, `uri: Uri = None`, `kafka: Kafka =
 `yes: Yes = False`, and passes them to `load_app`, `load_kafka_config` and `confirm`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

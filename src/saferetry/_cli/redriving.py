@@ -1,7 +1,5 @@
 """What `saferetry dead-letters redrive` tells the operator about the handlers that it runs."""
 
-from __future__ import annotations
-
 import logging
 import traceback
 from collections import Counter

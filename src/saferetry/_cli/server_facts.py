@@ -5,8 +5,6 @@ session would be acknowledged without being applied, so the check uses a dedicat
 runs in an application.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress

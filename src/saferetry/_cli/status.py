@@ -1,7 +1,5 @@
 """`saferetry status`: how far behind an app is, what needs an operator, and what to do."""
 
-from __future__ import annotations
-
 import datetime as dt
 import os
 import re

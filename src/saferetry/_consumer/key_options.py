@@ -1,7 +1,5 @@
 """Refuses the uses of a topic's `key=` and `same=` that could never work for any message."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any

@@ -4,8 +4,6 @@ A misspelt path would fail every message, so it is refused when the handler is d
 proof: a path passes if the type is anything but a model whose attributes are all declared.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import MISSING

@@ -3,8 +3,6 @@
 docs/contributing/stored-formats.md#idempotency-records describes the fields.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

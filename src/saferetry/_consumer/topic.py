@@ -1,7 +1,5 @@
 """A topic that an app subscribes to."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from saferetry._consumer.decoding import Decoder

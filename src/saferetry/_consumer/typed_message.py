@@ -1,6 +1,6 @@
 """The message that a handler receives if its topic's payloads are decoded."""
 
-from __future__ import annotations
+from __future__ import annotations  # public signatures name classes that are not imported
 
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 

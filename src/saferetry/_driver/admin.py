@@ -1,7 +1,5 @@
 """saferetry's own administrative commands."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

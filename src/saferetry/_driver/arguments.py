@@ -1,7 +1,5 @@
 """Reads PyMongo's arguments for the in-memory client, which never passes them to the driver."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any

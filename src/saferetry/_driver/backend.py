@@ -1,7 +1,5 @@
 """Selects how steps are run: directly for `MongoClient`, as a coroutine for `AsyncMongoClient`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The values are taken from the driver's own decryption. Decrypting them a second 
 the handler had deleted their key in between.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -3,8 +3,6 @@
 A data key whose creation has been rolled back must not be used, although the driver has cached it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from operator import attrgetter

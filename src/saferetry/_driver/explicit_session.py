@@ -5,8 +5,6 @@ session. The driver still checks and tracks its transactions, but takes them for
 nothing to commit or abort them.
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, Self, cast

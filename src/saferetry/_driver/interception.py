@@ -1,7 +1,5 @@
 """Lets `saferetry.testing` take a reply away from the driver."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -5,8 +5,6 @@ its errors. The rules apply to the logger itself, and so to every record. One ru
 code that logs: it must not hold a connection, which the log handler may need.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 from contextvars import copy_context

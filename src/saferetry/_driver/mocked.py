@@ -5,8 +5,6 @@ Production code replaces those names too, with a factory or a tracing agent's pr
 replacement is refused only if there is a sign of a test.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

@@ -1,7 +1,5 @@
 """Says which transactions the running code has stepped out of, and reports its writes."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """The check that a client is saferetry's, and so has its hooks."""
 
-from __future__ import annotations
-
 from pymongo.asynchronous.mongo_client import AsyncMongoClient
 from pymongo.synchronous.mongo_client import MongoClient
 

@@ -1,7 +1,5 @@
 """A write command that is about to be sent again, and the probes that may precede it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

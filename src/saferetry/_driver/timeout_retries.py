@@ -5,8 +5,6 @@ overload. Any other error that comes back at once would cause hundreds of sends 
 driver still decides what is retried, for how long, and which error is raised.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Access to the driver's client-side operation timeout (`pymongo.timeout`, `timeoutMS`)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext

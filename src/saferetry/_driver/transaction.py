@@ -1,7 +1,5 @@
 """Control of the driver's transaction state beyond what `ClientSession` offers."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from bson.int64 import Int64

@@ -1,7 +1,5 @@
 """Types that cover PyMongo's sync and async APIs alike."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, MutableMapping
 from typing import Any
 

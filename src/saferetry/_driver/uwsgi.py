@@ -6,8 +6,6 @@ call. A worker that later releases any lock can therefore follow an entry into t
 thread that it does not have. A thread that sleeps has no entry.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

@@ -5,8 +5,6 @@ timeout, overwrites the application's `maxTimeMS` and sets one on `update_many`.
 objects from which the driver reads its timeouts get subclasses that consult the deadline.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import Context, ContextVar

@@ -1,7 +1,5 @@
 """Beanie's documents, links and query cache."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any

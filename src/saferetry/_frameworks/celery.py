@@ -1,7 +1,5 @@
 """Notices Celery's tasks through its signals, without importing Celery."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack

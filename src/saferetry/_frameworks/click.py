@@ -1,7 +1,5 @@
 """The exits of Click and Typer, which are ordinary exceptions."""
 
-from __future__ import annotations
-
 from saferetry._base.objects import is_instance
 
 

@@ -1,7 +1,5 @@
 """What the client asks about the libraries around it. The drop-in loads no other of these files."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 
 # The ODMs, one of whose calls can make several operations.

@@ -5,8 +5,6 @@ pointer, whose use is a segmentation fault. Only the first reading sets the erro
 interpreter stops looking for one once it has optimized the call.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from operator import methodcaller

@@ -1,7 +1,5 @@
 """Faust's messages."""
 
-from __future__ import annotations
-
 from saferetry._base.objects import is_instance
 
 

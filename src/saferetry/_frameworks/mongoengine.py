@@ -1,7 +1,5 @@
 """mongoengine's documents."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from importlib import import_module

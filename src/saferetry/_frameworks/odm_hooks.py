@@ -1,7 +1,5 @@
 """What the patches of all ODMs share: the hooks that they call, and two ways to install them."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """ODMantic's documents, which an engine saves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib import import_module
 from typing import Any

@@ -7,8 +7,6 @@ page raises `JSONDecodeError`, like a bad payload. The frames that it has passed
 This lies below `_kafka` because any handler may call a registry, and every logged error is checked.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from dataclasses import dataclass

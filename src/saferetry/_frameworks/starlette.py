@@ -1,7 +1,5 @@
 """Starlette's requests and responses, which are also FastAPI's."""
 
-from __future__ import annotations
-
 from saferetry._base.objects import dict_of, is_instance
 
 

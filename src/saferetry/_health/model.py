@@ -1,7 +1,5 @@
 """The state of an app: what MongoDB has stored, and what `saferetry status` adds from Kafka."""
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 `saferetry status`, `saferetry doctor` and the gauges differ only in how much they have read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Reading what MongoDB knows about an app's pending work. No worker or broker needs to run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ They wait in the attempt's transaction, and run only if that attempt has seen it
 record that a later lookup finds may be a concurrent call's, which has run its own callbacks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -5,8 +5,6 @@ record. Any other result stays in clear, so that an erasure can be repeated alth
 the key of what it read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 

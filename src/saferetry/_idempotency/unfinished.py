@@ -4,8 +4,6 @@ A loop that catches the error and polls on commits past those messages. Their po
 all that the user has to find them again.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """The paths in `key=` and `same=`, such as "order.id", which lead from a parameter to a value."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping
 from typing import Any

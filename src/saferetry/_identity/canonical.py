@@ -1,7 +1,5 @@
 """The canonical BSON of an argument. For what release 0.2 accepts, the exact form is frozen."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Mapping
 from decimal import Decimal

@@ -8,8 +8,6 @@ A form consists of None, booleans, numbers, strings, bytes, lists and dicts. Any
 a tuple of its kind and its content. `ascii` prints all of these alike on every Python.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """`saferetry.header`, which takes an idempotency key from a header of a Kafka message."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ Releases up to 0.6 asked such an argument for a message's attributes, and hashed
 records must still match, so a copy is asked in the same way.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

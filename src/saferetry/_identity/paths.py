@@ -1,7 +1,5 @@
 """The paths into a call's arguments as a tree, so that their memory does not grow with depth."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator
 from json.encoder import encode_basestring_ascii as as_json

@@ -3,8 +3,6 @@
 Offsets and failures come from MongoDB, and so are known while Kafka is down.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Reads an app's state for `saferetry status`: what MongoDB has stored, and what Kafka adds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ Closing waits for librdkafka's threads, which an unreachable broker can hold up 
 that is merely dropped does the same in its destructor, in whichever thread collects garbage.
 """
 
-from __future__ import annotations
-
 import threading
 import warnings
 from collections.abc import Callable, Iterator

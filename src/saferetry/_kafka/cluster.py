@@ -1,7 +1,5 @@
 """Looking up a Kafka cluster's IDs, its partitions and the ends of their logs."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Mapping
 from concurrent.futures import Future, wait

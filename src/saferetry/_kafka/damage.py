@@ -4,8 +4,6 @@ librdkafka reports only the batch's first offset. But a broker sends the whole b
 in it, so the next batch begins at the first offset that does not bring the same report.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable
 from contextlib import closing

@@ -7,8 +7,6 @@ The original of a PKCS #12 keystore cannot be tried, because librdkafka reads it
 After its renewal, the rejections of a single broker therefore end the worker, once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tells a login that Kafka rejects from a token service that is down, which is an outage."""
 
-from __future__ import annotations
-
 import logging
 import math
 import re

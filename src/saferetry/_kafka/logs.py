@@ -1,7 +1,5 @@
 """Keeps librdkafka from logging each failed attempt to reconnect."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 

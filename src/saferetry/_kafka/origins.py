@@ -1,7 +1,5 @@
 """A message's origin, "topic/partition/offset", as letters, records and operators spell it."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

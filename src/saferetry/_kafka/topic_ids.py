@@ -5,8 +5,6 @@ ID. It builds each one by calling `confluent_kafka.Uuid`, so a stand-in of that 
 same immutable object again. Then only a reference count grows, and nothing depends on the leak.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import confluent_kafka

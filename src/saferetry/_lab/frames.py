@@ -1,7 +1,5 @@
 """Minimal parsing of MongoDB wire protocol messages, for the fault-injecting proxy."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Runs servers as child processes that can be killed and restarted."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

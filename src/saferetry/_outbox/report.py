@@ -1,7 +1,5 @@
 """What waits in an app's outbox, as MongoDB alone shows it. No relay or worker needs to run."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace

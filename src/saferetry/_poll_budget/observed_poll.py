@@ -1,7 +1,5 @@
 """The shares of a poll whose beginning is known, because the loop has told its `PollBudget`."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading

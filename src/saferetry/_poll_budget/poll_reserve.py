@@ -12,8 +12,6 @@ its bulk write borrows again in each call, and can keep the reserve empty until 
 restarts. A `PollBudget` is told of each poll, and so needs no accounts.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """One call's share of a poll interval, which its `Deadline` enforces."""
 
-from __future__ import annotations
-
 import os
 from contextvars import ContextVar
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """What the forced reruns have shown."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, fields
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Finds the handlers that exist, but that no test has made to run twice."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 

@@ -4,8 +4,6 @@ A request is noticed when it is built. The methods that send it are no place for
 tests replace and restore them at any time: requests-mock, for one, bypasses `Session.send`.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Callable

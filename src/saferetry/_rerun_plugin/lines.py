@@ -1,7 +1,5 @@
 """Finds the line of the application that has caused an operation or an error."""
 
-from __future__ import annotations
-
 import inspect
 import sysconfig
 import traceback

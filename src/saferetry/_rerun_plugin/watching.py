@@ -1,7 +1,5 @@
 """Installs an observer, and shows it the operations of all clients, whether real or in memory."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """What an attempt does for the objects that its handler uses without getting them as arguments."""
 
-from __future__ import annotations
-
 from saferetry._reset import odm_saves
 from saferetry._reset.odm import capture, restorable_in
 from saferetry._transaction.base import Transaction

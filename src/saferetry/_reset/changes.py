@@ -9,8 +9,6 @@ state cannot be read counts as changed. So does one that has filled a cache, whi
 the attempt has read or written, and so does a proxy, which need not show its target's state.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping

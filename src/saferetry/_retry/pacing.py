@@ -16,8 +16,6 @@ The client cannot tell a collection's shards apart. While one shard keeps reject
 that gets the same error twice from another shard therefore waits too.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable, Hashable, Iterator

@@ -1,7 +1,5 @@
 """What the person on call sees of a call: its name in the profiler, and its retries in the log."""
 
-from __future__ import annotations
-
 import logging
 from contextvars import ContextVar
 from typing import NamedTuple

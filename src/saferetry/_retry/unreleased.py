@@ -4,8 +4,6 @@ No other client may ever get to them: the reaper runs only when an operation is 
 not see the transactions of a mongos that has died.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Collection
 from contextlib import suppress

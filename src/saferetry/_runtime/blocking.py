@@ -1,7 +1,5 @@
 """Blocking access to a sync or async MongoDB client from the threads of a run."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

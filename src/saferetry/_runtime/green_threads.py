@@ -3,8 +3,6 @@
 There, a call that waits inside a C library such as librdkafka holds up every other greenlet.
 """
 
-from __future__ import annotations
-
 import _thread
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """The lag and time in flight of the partitions that this process consumes, for the gauges."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Names a login that a server rejects, and ends the run if that lasts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
 

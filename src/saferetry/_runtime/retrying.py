@@ -1,7 +1,5 @@
 """The plain retry loop of a run's threads: call, classify the error, wait and call again."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The signal handlers of `App.run`, which a forked process must not inherit."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Liveness and readiness: each long-running part of `App.run` has a reporter of its own."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -4,8 +4,6 @@ The calling thread only waits. Whatever can block runs in another one, so that t
 its deadline even if a server is silent or a handler never returns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Passes on whatever a thread raises, so that none ends unnoticed."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Names and attributes follow OpenTelemetry's semantic conventions for messaging.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -8,8 +8,6 @@ totals cannot tell which update has matched. Writes to different collections can
 and only those change places.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from enum import Enum, auto

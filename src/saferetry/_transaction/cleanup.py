@@ -1,7 +1,5 @@
 """Ends a session's uncommitted transactions on the server, so that their locks are released."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count

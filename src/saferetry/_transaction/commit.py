@@ -3,8 +3,6 @@
 Its write concern is majority, and the client's as well if that may be stronger.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import count
 

@@ -1,7 +1,5 @@
 """What handlers and the outbox need from a client's servers, apart from PyMongo's API."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Waiting until a majority of the members has what a handler has read."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import AbstractContextManager
 from functools import partial

@@ -1,7 +1,5 @@
 """A transaction that a handler's own code starts, which becomes a savepoint in the handler's."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING

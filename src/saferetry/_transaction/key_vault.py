@@ -12,8 +12,6 @@ as they are under `with_transaction`, and so are never rolled back. A rollback t
 It cannot refuse the rerun, because a handler that only looks its key up first is correct.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 from typing import Any

@@ -6,8 +6,6 @@ transaction of the application's own, the write gets conflicts instead, which co
 write.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -18,8 +18,6 @@ waiting, it lets younger calls use its other documents meanwhile.
 Only the first waiter of a queue watches the time. The others sleep until they are first.
 """
 
-from __future__ import annotations
-
 import bisect
 import math
 import threading

@@ -1,7 +1,5 @@
 """Documents that wait in memory until the handler has returned, and then join its transaction."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol

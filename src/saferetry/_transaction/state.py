@@ -4,8 +4,6 @@ An abort by the server is not a transition. It marks the statement log for repla
 stays active as long as the replies match.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A replay must repeat the statements in their original order, which is known only
 one at a time. Little is lost, because the server runs a transaction's statements one by one anyway.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Notices slow operations with one thread for all of them, which runs only while there are any."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

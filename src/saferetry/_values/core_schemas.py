@@ -1,7 +1,5 @@
 """Reads the core schemas, from which Pydantic builds its validators and serializers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 

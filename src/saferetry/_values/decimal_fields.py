@@ -5,8 +5,6 @@ that runs after a validation finds them only in a place without a type, since a 
 Whatever is not known to be harmless counts as asking.
 """
 
-from __future__ import annotations
-
 import re
 
 from saferetry._values.core_schemas import WITH_FIELDS, Schema, alias_keys_of, fields_in

@@ -1,7 +1,5 @@
 """Recognizes the values that a client has decrypted when they turn up in a handler's result."""
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from collections.abc import Collection, Iterator, Mapping

@@ -3,8 +3,6 @@
 The user pastes one into a program, so it has to suit every value of the class.
 """
 
-from __future__ import annotations
-
 from saferetry._base.objects import is_instance
 from saferetry._values.models import is_pydantic_model
 

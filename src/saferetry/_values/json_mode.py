@@ -4,8 +4,6 @@ A type can have other rules for Python data, such as an ID that is text in JSON 
 be an `ObjectId`. Pydantic keeps to those for JSON when a before-validator replaces the input.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 

@@ -3,8 +3,6 @@
 An ObjectId is written as `{"$oid": "..."}`, as in MongoDB's Extended JSON.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime as dt

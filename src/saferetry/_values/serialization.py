@@ -1,7 +1,5 @@
 """Conversion of values to and from BSON."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from decimal import Decimal

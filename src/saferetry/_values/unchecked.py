@@ -4,8 +4,6 @@ Pydantic refused `typing.TypedDict` on Python 3.11, so releases up to 0.16 store
 such a type, for example a dict to which an insert had added `_id`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import typing

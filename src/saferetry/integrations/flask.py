@@ -1,7 +1,5 @@
 """Flask-PyMongo with a saferetry client."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import flask

@@ -2,8 +2,6 @@
 
 # ruff: noqa: SLF001 - mongomock has no public access to its storage
 
-from __future__ import annotations
-
 import copy
 from collections import OrderedDict
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Takes the place of the broker and the polling thread, in front of the real `Partition`."""
 
-from __future__ import annotations
-
 import copy
 from collections import Counter, defaultdict
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A value that PyMongo cannot encode causes only a warning, because the production
 codec options that the test has not given to its mock.
 """
 
-from __future__ import annotations
-
 import inspect
 import warnings
 from collections.abc import Iterator

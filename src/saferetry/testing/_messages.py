@@ -1,6 +1,6 @@
 """Kafka messages for tests."""
 
-from __future__ import annotations
+from __future__ import annotations  # public signatures name classes that are not imported
 
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Digests, by which commands remember any number of messages in a fixed amount of memory."""
 
-from __future__ import annotations
-
 import hashlib
 import sqlite3
 import tempfile

@@ -1,7 +1,5 @@
 """What `saferetry seek` can find out about an app's consumer group without joining it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A partition has an offset for each topic ID under which it was consumed. There a
 its topic was recreated, after a move to another cluster, and after an upgrade gave the topic an ID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from saferetry._consumer.offsets.store import UNKNOWN_TOPIC_IDS, Document

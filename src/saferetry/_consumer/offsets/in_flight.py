@@ -11,8 +11,6 @@ The offset's own document cannot take the note, because the handler's transactio
 Nothing removes a note: it is void once the stored offset has moved.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ that is restored from a snapshot hands out the same epochs again. But a message'
 changes, so another timestamp at the same offset proves that the log has been replaced there.
 """
 
-from __future__ import annotations
-
 import threading
 from array import array
 from bisect import bisect_left

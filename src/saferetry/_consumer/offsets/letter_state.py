@@ -3,8 +3,6 @@
 `processing/redrive_record.py` describes the records. These rules need no Kafka client.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from enum import StrEnum
 from functools import partial

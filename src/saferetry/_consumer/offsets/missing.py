@@ -1,7 +1,5 @@
 """Why a partition without a stored offset cannot start, and which seek starts it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple

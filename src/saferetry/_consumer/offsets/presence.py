@@ -7,8 +7,6 @@ Each worker notes itself in the document of one of its topics, in `saferetry_pro
 A worker that stops removes its notes, and those of one that crashes expire.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import secrets
 import threading

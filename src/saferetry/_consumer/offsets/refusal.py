@@ -1,7 +1,5 @@
 """Why a stored offset no longer tells which messages of its log have been processed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any

@@ -12,8 +12,6 @@ A failure makes a redriven message wait again only if
 A seek of a release up to 0.16 has stored no time, so after it the message stays redriven.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from saferetry._consumer.offsets.letter_state import count_seeks, is_unsent

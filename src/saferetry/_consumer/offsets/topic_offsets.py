@@ -1,7 +1,5 @@
 """Reading and creating the stored offsets of many partitions at once."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Copying the stored offsets to Kafka, for lag monitoring and as evidence that they existed."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """Following the group membership, which librdkafka reveals only in its statistics."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from typing import cast

@@ -4,8 +4,6 @@ Each is noted in MongoDB; see `offsets/in_flight.py`. If it waits for the write 
 transaction of a dead or frozen former owner may hold that document, and is reaped.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from contextlib import suppress

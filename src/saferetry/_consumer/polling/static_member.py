@@ -4,8 +4,6 @@ The classic protocol lets a restarted member replace its predecessor. Under KIP-
 refuses it until the predecessor's session has expired, and librdkafka treats that as fatal.
 """
 
-from __future__ import annotations
-
 from confluent_kafka import KafkaError
 
 from saferetry._base import clock

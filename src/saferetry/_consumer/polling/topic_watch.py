@@ -4,8 +4,6 @@ librdkafka goes on at the old offset in the new topic, and a message does not ca
 So messages are accepted only while a recent answer confirms the ID.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -5,8 +5,6 @@ short, so its length must follow from the time that earlier lists have taken. Th
 about how much of it a call takes at any length, which only the *trial* of a longer list can show.
 """
 
-from __future__ import annotations
-
 import math
 
 _SHARE = 0.5  # of the poll interval; the rest is for messages that are slower than the last ones

@@ -1,7 +1,5 @@
 """The queue between the polling thread and the worker that processes a partition."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Sequence

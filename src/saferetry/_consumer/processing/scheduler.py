@@ -4,8 +4,6 @@ A handler cannot be interrupted, and may take half a minute to find that what it
 down. Partitions that retry therefore get only a part of the workers, and of their time.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """Reads what an after-commit function has asked for by raising `ParkCall` or `PostponeCall`."""
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from email.utils import parsedate_to_datetime

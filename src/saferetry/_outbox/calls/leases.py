@@ -1,7 +1,5 @@
 """Renews the leases of slow after-commit calls, so that no other worker repeats a healthy one."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator

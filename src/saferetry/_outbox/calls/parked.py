@@ -9,8 +9,6 @@ stored does not tell it from a healthy call that is running again, so only an op
 A scheduled timer can be listed, but it can be discarded only if its function is gone.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The stored after-commit calls as a queue. Claims need no leader, and only the server's clock."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Iterable, Mapping, Sequence
 

@@ -5,8 +5,6 @@ each other function may work for as long before that one goes on. And the last f
 for the functions that have no call running, because nothing ends a call that hangs.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence

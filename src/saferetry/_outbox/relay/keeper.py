@@ -5,8 +5,6 @@ delete to the same struggling server. Each wait has a deadline, and nothing else
 from here, so a relay that hangs or is paused still loses it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import threading

@@ -7,8 +7,6 @@ a release. It does not stamp the rest of a delete first, because the delete that
 would then skip those messages. It completes a release before it sends anything.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

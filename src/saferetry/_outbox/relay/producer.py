@@ -13,8 +13,6 @@ A quicker commit was therefore sent only once. After a slower one, the relay kee
 connects a new producer, whose higher epoch makes Kafka reject the late copy.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass

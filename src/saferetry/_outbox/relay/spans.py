@@ -7,8 +7,6 @@ first and last offset, the lowest index in the batch, and a bit mask of the inde
 Releases up to 0.5 set partition 0 alone, without metadata.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 

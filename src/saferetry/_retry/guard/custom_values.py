@@ -5,8 +5,6 @@ So may a class's rules for pickling: those of Django's `QuerySet` run its query.
 an object that a loop fills anew for the same value.
 """
 
-from __future__ import annotations
-
 import hashlib
 import marshal
 import os

@@ -5,8 +5,6 @@ addition, only the reset would remain, which is worse than what PyMongo does. Th
 loop that retires the old rows and then inserts new ones.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from collections import Counter, defaultdict

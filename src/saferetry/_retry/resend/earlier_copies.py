@@ -18,8 +18,6 @@ completes through another one. Nor does it try to invalidate the first send with
 would forget the number.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pymongo

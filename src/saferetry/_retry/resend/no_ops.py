@@ -12,8 +12,6 @@ statements cannot change anything. The reply tells which ids the server has skip
 decides what to send in place of the missing statements. In the example, the first one is disarmed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 import bson

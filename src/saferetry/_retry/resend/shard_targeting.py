@@ -10,8 +10,6 @@ The client therefore has mongos explain each shape of filter, and resends only i
 straight to one shard.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 
 from saferetry._base.error_codes import Code, code_of

@@ -9,8 +9,6 @@ its old value, and overwrites `sold`. A statement that is harder to analyse, suc
 counts as reading and changing the whole document.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import operator
 from collections import defaultdict

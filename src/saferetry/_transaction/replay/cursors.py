@@ -1,7 +1,5 @@
 """Closes the cursors of a transaction that has ended. The server keeps them, with their memory."""
 
-from __future__ import annotations
-
 from saferetry._driver.connection import Connection
 from saferetry._driver.transaction import close_cursor_soon
 from saferetry._driver.types import Address, AnyClient, Command, Document

@@ -14,8 +14,6 @@ The log keeps a private copy of each command and a hash of each reply. `observat
 parts of a reply count, and `statement` merges similar writes so that a replay needs few commands.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """What a handler can learn from a reply, in a form that a replay can compare."""
 
-from __future__ import annotations
-
 import pickle
 import re
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ An order is ignored only if the data cannot determine it, or if the rest of the 
 is not understood here is compared exactly, which at worst makes the handler run again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 

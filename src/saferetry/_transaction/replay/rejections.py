@@ -4,8 +4,6 @@ A caught duplicate key is a read: it says that the document exists. The replay o
 statement, so it would not notice that the document is gone, and the insert would be lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 from saferetry._driver.connection import Connection

@@ -14,8 +14,6 @@ Looking for duplicates before an insert is no alternative to this search. It wou
 each type of index, and would help no other kind of write.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """A logged statement, and the merging of similar ones so that a replay needs few commands."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import cached_property

@@ -1,7 +1,5 @@
 """A Django database engine: django-mongodb-backend with a saferetry client."""
 
-from __future__ import annotations
-
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.signals import connection_created
 

@@ -1,7 +1,5 @@
 """The module in which Django looks for an engine's `DatabaseWrapper`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import Context
