@@ -200,16 +200,16 @@ def write_with_lost_replies(size: int) -> Work:
 
 CASES = {
     "make_message: messages": Case(100, make_messages),
-    "feed: messages": Case(50, feed_orders),
+    "feed: messages": Case(30, feed_orders),
     "feed: messages with key=": Case(
-        50, partial(feed_orders, key="order.id", same=("order.account",))
+        30, partial(feed_orders, key="order.id", same=("order.account",))
     ),
     "feed: messages, half failing": Case(20, feed_failures),
     "feed: messages, on a server": Case(20, partial(feed_orders, client_class=MongoClient)),
-    "feed_async: messages": Case(50, feed_orders_async),
-    "MockClient: handler calls": Case(50, call_handler),
-    "AsyncMockClient: handler calls": Case(50, call_handler_async),
-    "MockClient: documents in a cursor": Case(500, read_cursor),
+    "feed_async: messages": Case(30, feed_orders_async),
+    "MockClient: handler calls": Case(30, call_handler),
+    "AsyncMockClient: handler calls": Case(30, call_handler_async),
+    "MockClient: documents in a cursor": Case(300, read_cursor),
     "MockClient: documents changed by _id": Case(20, change_each),
     "MockClient: documents changed by a field": Case(10, partial(change_each, field="id")),
     "drain: calls and messages": Case(20, drain_outbox),
