@@ -4,7 +4,6 @@
 """
 
 import re
-import sys
 from contextlib import ExitStack
 from types import SimpleNamespace
 
@@ -70,18 +69,3 @@ def test_the_avro_service_bills_no_odd_payload(load, admin, database_name, monke
 
     assert failed_values(recipe.app, "orders", *odd, valid) == odd
     assert admin[database_name].invoices.count_documents({}) == len(drain(recipe.app)) == 1
-
-
-@pytest.mark.parametrize("topic", ["orders", "orders.retry"])
-def test_the_retry_recipe_ships_neither_a_deleted_order_nor_a_second_copy(
-    load, admin, database_name, monkeypatch, topic
-):
-    carrier = SimpleNamespace(CarrierBusy=BlockingIOError, quote=lambda _order: 5)
-    monkeypatch.setitem(sys.modules, "carrier", carrier)
-    app = load("dead-letters.md", "def on_retry").app
-    parcels = admin[database_name].parcels
-
-    assert failed_values(app, topic, TOMBSTONE) == []
-    assert parcels.count_documents({}) == 0
-    assert failed_values(app, topic, BINARY, BINARY) == []
-    assert parcels.count_documents({}) == 1

@@ -85,7 +85,7 @@ def app(shop, mongod, carrier):
 
 
 def run_documented(cli, app, shop, action, answer=""):
-    command = rf"^saferetry dead-letters {action} retry_topic:app (.*)"
+    command = rf"^saferetry dead-letters {action} shipping:app (.*)"
     (options,) = re.findall(command, FAILURES_PAGE, re.MULTILINE)
     words = shlex.split(renamed(options, shop))
     return text_of(cli(app, f"dead-letters {action}", *words, answer=answer))

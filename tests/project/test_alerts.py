@@ -29,7 +29,7 @@ ALERTS = re.findall(r"- alert: (\w+)", RULES)
 def samples(monkeypatch):
     """What the exporter yields once every kind of event and gauge has a value."""
     monkeypatch.setattr(events, "_listeners", set())
-    items = {("shop", kind): 1 for kind in ("messages", "calls", "parked")}
+    items = {("shop", kind): 1 for kind in ("messages", "calls", "parked", "scheduled")}
     waiting = gauges._Sample(outbox_items=items, outbox_ages={("shop",): 1.0})
     problems = {("shop", kind): 1 for kind in STORED_KINDS}
     stored = gauges._Sample(problems, letters={("shop", "orders", "lost"): 1}, in_flight={})
