@@ -1,13 +1,13 @@
 """Which keys `saferetry seek --forget-keys` forgets, and what then takes effect."""
 
 import json
+import re
 import tracemalloc
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from confluent_kafka import TopicPartition
 
-from saferetry._cli import repair_plan
 from saferetry._consumer.admin import repair, used_keys
 from tests.cli.repairs import Movement, room, two_partitions
 from tests.cli.shop_commands import async_app, cli, store_offset, text_of
@@ -353,7 +353,8 @@ def test_an_app_with_an_async_client_is_repaired(room, async_app):
 def test_the_records_are_read_once_by_id_and_long_work_shows_its_progress(room, monkeypatch):
     monkeypatch.setattr(repair, "_PAGE_LENGTH", 2)
     monkeypatch.setattr(used_keys, "_PAGE_LENGTH", 2)
-    monkeypatch.setattr(repair_plan, "_PROGRESS_INTERVAL", -1)
+    monkeypatch.setenv("TTY_COMPATIBLE", "1")
+    monkeypatch.setenv("TERM", "xterm")
     room.send("abcdefg")
     room.work()
     room.shop.db.saferetry_records.insert_many(
@@ -368,9 +369,10 @@ def test_the_records_are_read_once_by_id_and_long_work_shows_its_progress(room, 
         if each["ns"].endswith(".saferetry_records") and each["op"] in examined:
             examined[each["op"]] += each["docsExamined"]
     assert (examined["query"] + examined["getmore"], examined["remove"]) == (7, 5)
-    for line in "Records read: 7", f"compared in {room.shop.name}/0: 5", "forgotten so far: 4":
-        assert line in result.stderr
-        assert line not in result.stdout
+    counts = {"Reading records": "7/?", "Comparing messages": "5/?", "Forgetting keys": "5/5"}
+    for activity, count in counts.items():
+        assert re.search(f"{activity}.*{re.escape(count)}", result.stderr)
+        assert activity not in result.stdout
 
 
 @extended

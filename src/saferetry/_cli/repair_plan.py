@@ -2,7 +2,6 @@
 
 from typing import TYPE_CHECKING
 
-from saferetry._base.log_limit import Throttle
 from saferetry._cli import output
 from saferetry._cli.consequences import outgoing_effects
 from saferetry._cli.seek_plan import explain_rewind
@@ -10,21 +9,7 @@ from saferetry._registry import Registry
 
 if TYPE_CHECKING:
     from saferetry._consumer.admin.repair import Plan
-    from saferetry._consumer.admin.used_keys import KeyCounts, OnProgress, UsedKeys
-
-_PROGRESS_INTERVAL = 3.0  # seconds
-
-
-def progress_notes() -> OnProgress:
-    """Return a function that shows long work on standard error, in lines that also suit a log."""
-    throttle = Throttle(_PROGRESS_INTERVAL)
-    throttle.admit()  # so that short work shows nothing
-
-    def on_progress(activity: str, count: int) -> None:
-        if throttle.admit():
-            output.note(f"{activity}: {count:,}")
-
-    return on_progress
+    from saferetry._consumer.admin.used_keys import KeyCounts, UsedKeys
 
 
 def list_messages(keys: UsedKeys) -> None:

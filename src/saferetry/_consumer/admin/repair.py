@@ -28,7 +28,7 @@ from saferetry._base.validation import require
 from saferetry._consumer.admin.group import members_of
 from saferetry._consumer.admin.seek import Outcome, Position, set_offsets
 from saferetry._consumer.admin.transaction import Writes, write_atomically
-from saferetry._consumer.admin.used_keys import OnProgress, UsedKey, UsedKeys
+from saferetry._consumer.admin.used_keys import Counting, UsedKey, UsedKeys
 from saferetry._consumer.keys import ORIGIN_FIELD
 from saferetry._consumer.offsets.refusal import Fence
 from saferetry._consumer.offsets.store import offsets_collection
@@ -114,7 +114,7 @@ class Repair:
         database: The app's database.
         plan: What to do.
         kafka: The settings of the Kafka clients.
-        on_progress: Is told of each record and message that is read, and of each deleted page.
+        counting: Shows the progress of each stage.
     """
 
     def __init__(
@@ -123,14 +123,14 @@ class Repair:
         database: str,
         plan: Plan,
         kafka: Mapping[str, object],
-        on_progress: OnProgress,
+        counting: Counting,
     ) -> None:
         first = next(iter(plan.starts))
         self._client = client
         self._database = database
         self._plan = plan
         self._kafka = kafka
-        self._on_progress = on_progress
+        self._counting = counting
         self._app, self._topic = first.store.app, first.store.topic
         self._run_steps = first.run_steps
         self._offsets = offsets_collection(client, database)
@@ -157,7 +157,7 @@ class Repair:
         redrives = RedriveRecords(self._client, self._database, self._app)
         config = KafkaConfig(self._app, self._kafka)
         with closing(UsedKeys(self._plan.name, self._plan.starts, redrives, config)) as keys:
-            keys.search(self._on_progress)
+            keys.search(self._counting)
             yield keys
 
     def run(self, keys: UsedKeys) -> Outcome:
@@ -169,12 +169,11 @@ class Repair:
         """
         outcome = set_offsets(self._plan.targets, self._app, self._kafka, self._rewind)
         positions = {position.store.partition: position for position in self._plan.starts}
-        count = 0
-        for partition, of_partition in groupby(keys, lambda key: key.origin.partition):
-            for page in batched(of_partition, _PAGE_LENGTH, strict=False):
-                self._commit(partial(self._delete, positions[partition], page))
-                count += len(page)
-                self._on_progress("Keys forgotten so far", count)
+        with self._counting("Forgetting keys", keys.counts.found) as advance:
+            for partition, of_partition in groupby(keys, lambda key: key.origin.partition):
+                for page in batched(of_partition, _PAGE_LENGTH, strict=False):
+                    self._commit(partial(self._delete, positions[partition], page))
+                    advance(len(page))
         lifts = [position.store.lifting_of_fence(self._plan.id) for position in self._plan.starts]
         self._commit(partial(self._update_all, lifts, _OVERTAKEN))
         return outcome

@@ -9,7 +9,7 @@ The records in the range wait in a temporary database, so the memory depends on 
 
 import datetime as dt
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing
+from contextlib import AbstractContextManager, closing
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
@@ -35,8 +35,9 @@ from saferetry._values.serialization import VERBATIM_CODEC
 
 _PAGE_LENGTH = 2_000  # records
 
-# Gets what is being done, such as "Records read", and how far that has got.
-type OnProgress = Callable[[str, int], None]
+# Shows a count during a block. It takes a description and the final count, if that is known, and
+# provides a function that adds to the count.
+type Counting = Callable[[str, int | None], AbstractContextManager[Callable[[int], None]]]
 
 
 class UsedKey(NamedTuple):
@@ -110,21 +111,22 @@ class UsedKeys:
             "CREATE TABLE found (part INTEGER, position INTEGER, record BLOB, corrected INTEGER)"
         )
 
-    def search(self, on_progress: OnProgress) -> None:
+    def search(self, counting: Counting) -> None:
         """Read each record under the name once, and compare those in the range with the log.
 
         Raises:
             SafeRetryError: A partition cannot be read.
         """
-        for number, record in enumerate(self._read_records(), start=1):
-            self._sort(record)
-            on_progress("Records read", number)
+        with counting("Reading records", None) as advance:
+            for record in self._read_records():
+                self._sort(record)
+                advance(1)
         corrections = self._run_steps(self._read_corrections())
-        for position in self._starts:
-            activity = f"Messages compared in {position.store}"
-            for number, message in enumerate(self._read_range(position), start=1):
-                self._compare(position, message, corrections)
-                on_progress(activity, number)
+        with counting("Comparing messages", None) as advance:
+            for position in self._starts:
+                for message in self._read_range(position):
+                    self._compare(position, message, corrections)
+                    advance(1)
 
     def __iter__(self) -> Iterator[UsedKey]:
         """Yield the keys that were found, by partition and offset."""
