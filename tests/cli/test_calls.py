@@ -149,6 +149,19 @@ def test_a_retry_by_id_succeeds_only_for_a_parked_call(ids):
     assert "Only a parked call can be retried" in waiting.output
 
 
+@pytest.mark.parametrize(("verb", "outcome"), [("retry", "released"), ("discard", "discarded")])
+def test_a_change_goes_in_batches_and_a_terminal_shows_its_progress(
+    ids, monkeypatch, verb, outcome
+):
+    monkeypatch.setattr(command, "_CALLS_PER_COMMAND", 2)
+    monkeypatch.setenv("TTY_COMPATIBLE", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    result = calls(verb, "--all", "--yes")
+    assert result.stdout.endswith(f"Calls {outcome}: 3.\n")
+    assert "3/3" in result.stderr
+    assert parked_ids() == []
+
+
 def test_a_discard_by_id_succeeds_only_if_it_deletes_the_call(ids):
     assert calls("discard", ids[0], "--yes").exit_code == 0
     waiting = calls("discard", ids[3], "--yes")

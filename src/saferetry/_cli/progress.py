@@ -1,10 +1,10 @@
 """Shows the progress of long work on standard error, if that is a terminal."""
 
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import islice
+from itertools import batched, islice
 
 from rich.console import Console
 from rich.progress import (
@@ -42,6 +42,18 @@ def counting(description: str, total: int | None = None) -> Iterator[Callable[[i
     with new_display() as display:
         display.console.show_cursor()  # a killed process would leave it hidden
         yield partial(display.advance, display.add_task(description, total=total))
+
+
+def in_batches[T](
+    description: str, items: Sequence[T], length: int, change: Callable[[Sequence[T]], int]
+) -> int:
+    """Pass items to `change` in batches of a length, and return the sum of what it returns."""
+    changed = 0
+    with counting(description, len(items)) as advance:
+        for batch in batched(items, length, strict=False):
+            changed += change(batch)
+            advance(len(batch))
+    return changed
 
 
 def while_finding[T](
