@@ -187,7 +187,12 @@ def trace_messages(tracer_provider: TracerProvider | None = None) -> None:
     The span continues the trace in the message's headers, is current while the handler runs, and
     ends with the transaction. Published messages and after-commit calls carry the trace and its
     baggage on. A call with several messages runs in a further span, which links to theirs and has
-    no baggage.
+    no baggage, so let it read their headers.
+
+    saferetry uses OpenTelemetry's global propagator. For ddtrace, set `DD_TRACE_OTEL_ENABLED=true`.
+    For sentry-sdk, use its `OTLPIntegration(setup_propagator=True)`. PyMongo's instrumentation
+    records your handlers' commands, but not the worker's own polling. An agent's Kafka
+    instrumentation does not see saferetry's Kafka clients.
 
     Args:
         tracer_provider: by default the global one.
