@@ -29,6 +29,7 @@ from tests.support.failpoints import fail_command
 
 pytestmark = pytest.mark.extended
 
+TOO_LARGE_FOR_CACHE = 388
 MODES = {
     "one at a time": {"max_batch_size": 8},
     "buffered": {"max_batch_size": 8, "buffer_writes": True},
@@ -174,6 +175,25 @@ def test_a_message_that_fails_again_runs_no_healthy_one_again(letters):
     letters.on_message = reject
     letters.redrive(letters.fail(8))
     assert [offset for ((_, offset),) in letters.calls] == [0, 1, 2, 3, 4, 5, 5, 6, 7]
+
+
+@each_mode
+def test_batches_stay_small_after_an_overflow(letters, admin, caplog, options):
+    sizes = []
+    with ExitStack() as stack:
+
+        def overflow_at_eight(entries):
+            sizes.append(len(entries))
+            stack.close()
+            if len(entries) == 8:
+                failure = {"commands": ["commitTransaction"], "errorCode": TOO_LARGE_FOR_CACHE}
+                stack.enter_context(fail_command(admin, app_name=letters.name, times=1, **failure))
+
+        letters.handle(**options)
+        assert all(letters.redrive(letters.fail(23), None, overflow_at_eight))
+    assert sizes == [1, 2, 4, 8, 4, 4, 4, 4]
+    assert letters.effects == letters.marked == list(range(23))
+    assert caplog.text.count("did not fit into MongoDB's cache") == 1
 
 
 def test_a_batch_that_runs_out_of_time_marks_only_what_it_has_delivered(letters, monkeypatch):

@@ -1,4 +1,4 @@
-"""How many messages a partition's next batch may have, after the outcomes of its earlier ones.
+"""How many messages the next batch of a partition or a redrive may have, after its earlier ones.
 
 The size shrinks after a failure, to isolate the message at fault, and doubles with each success.
 An overflow of MongoDB's cache is different, because its cause is the size itself. Doubling at once
@@ -22,8 +22,13 @@ _WARNING = (
 )
 
 
+def has_overflowed(error: BaseException) -> bool:
+    """Return whether a batch has failed because it did not fit into one transaction."""
+    return code_of(error) in _TOO_LARGE or is_cache_overflow(error)
+
+
 class BatchSize:
-    """The size of a partition's next batch.
+    """The size of the next batch of a partition or a redrive.
 
     Args:
         maximum: The topic's `max_batch_size`.
@@ -49,7 +54,7 @@ class BatchSize:
     def shrink_after(self, batch: MessageBatch, error: BaseException) -> None:
         """End the next batch before the call that has failed, or else halve it."""
         reached = sum(len(delivery.messages) for delivery in batch.completed)
-        is_overflow = code_of(error) in _TOO_LARGE or is_cache_overflow(error)
+        is_overflow = has_overflowed(error)
         is_one_call = len(batch.deliveries) == 1
         if is_overflow or is_one_call or batch.has_returned:
             self.messages = max(1, reached // 2)
