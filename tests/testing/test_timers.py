@@ -311,6 +311,14 @@ async def test_drain_gets_past_a_postponed_call(shop, retry_after, seconds):
     assert (made, await counts(shop)) == (["notify", "mail", "notify"], {})
 
 
+async def test_the_messages_are_available_after_an_advance_beyond_a_postponement(shop):
+    made = await postponing(shop, [PostponeCall(10), PostponeCall(10)])
+    with pytest.raises(PostponeCall):
+        await done(drain(shop.app, advance=900))
+    assert [each.value for each in await done(drain(shop.app, advance=0))] == [b"a"]
+    assert made == ["notify", "mail"]
+
+
 async def test_without_advance_each_drain_tries_a_postponed_call_once(shop):
     made = await postponing(shop, [PostponeCall(600), PostponeCall(600)])
     for _ in range(2):
