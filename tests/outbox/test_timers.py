@@ -5,13 +5,16 @@ import logging
 import threading
 import time
 
+import pymongo
 import pytest
+from bson import Int64
 
 from saferetry import events, outside_transaction
 from saferetry._base import clock
 from saferetry._base.steps import run, run_async
 from saferetry._outbox.calls.queue import CallQueue
 from saferetry._registry import registry_of
+from saferetry._retry.reaper import TransactionTag
 from saferetry.errors import PostponeCall
 from tests.outbox.running import TIMEOUT, committing, pending, running
 from tests.support.clock import shorten_backoff
@@ -158,6 +161,33 @@ async def test_an_attempt_that_is_overtaken_commits_nothing(service):
     await committing(service)(count.after, 0)
     await (await claim(service))[1]()
     assert service.stored() == []
+
+
+async def test_a_dead_workers_lock_on_a_timer_is_reaped(service, mongod, monkeypatch):
+    monkeypatch.setattr("saferetry._outbox.calls.blocked_claims._BLOCKED_AFTER", 0.1)
+    monkeypatch.setattr("saferetry._outbox.calls.blocked_claims._REAP_INTERVAL", 0.1)
+    # A claim reaps by itself only after a socket timeout, and by default there is none.
+    monkeypatch.setattr("saferetry._retry.operation_budget.reap_abandoned", lambda *_: iter(()))
+    await committing(service)(counting(service).after, 0)
+    tag = TransactionTag.for_call(service.app.name, "0" * 8)
+    with pymongo.MongoClient(mongod.uri) as dead:
+        session = dead.start_session()
+        # PyMongo would abort a transaction that it knows of when the client closes.
+        dead[service.plain_db.name].command(
+            {
+                "delete": "saferetry_outbox",
+                "deletes": [{"q": {}, "limit": 1}],
+                "readConcern": {"afterClusterTime": tag.encode()},
+                "txnNumber": Int64(1),
+                "startTransaction": True,
+                "autocommit": False,
+            },
+            session=session,
+        )
+    kills = service.plain_db.command("serverStatus")["metrics"]["commands"]["killSessions"]
+    async with running(service) as until:
+        await until(service.stored)
+    assert service.plain_db.command("serverStatus")["metrics"]["commands"]["killSessions"] != kills
 
 
 @pytest.mark.usefixtures("replay_disabled")
