@@ -74,7 +74,7 @@ def test_stuck_batch_holds_up_its_duplicate_only_briefly(open_shop, monkeypatch)
     assert shop.effects == ["a"]
 
 
-def test_only_a_running_batch_with_the_same_name_and_key_is_a_rival():
+def test_only_a_running_batch_with_the_same_name_and_key_is_a_rival(driven_clock):
     flight = KeysInFlight()
 
     def has_rival(name, *keys):
@@ -103,3 +103,19 @@ def test_later_batch_does_not_pass_one_that_is_waiting():
         threads.submit(run, "b")
         eventually(lambda: order or len(flight._batches) == 3)
     assert order == [("a", "b"), ("b",)]
+
+
+def test_batches_that_outlast_the_wait_are_not_waited_for(driven_clock):
+    flight = KeysInFlight()
+
+    def waits_after_a_batch_of(seconds):
+        with flight.turn("orders", {"a"}, patience=0.01):
+            driven_clock.advance(seconds)
+        with (
+            flight.turn("orders", {"b"}, patience=0.01),
+            flight.turn("orders", {"b"}, patience=0.01) as has_waited,
+        ):
+            return has_waited
+
+    assert not waits_after_a_batch_of(3)
+    assert waits_after_a_batch_of(0)
