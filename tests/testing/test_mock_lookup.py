@@ -103,3 +103,19 @@ def test_a_cursor_still_skips_and_limits(client):
     cursors = [rows.find(), rows.find().skip(3), rows.find().limit(2), rows.find()[1:3]]
     found = [[row["_id"] for row in cursor] for cursor in cursors]
     assert found == [[0, 1, 2, 3, 4], [3, 4], [0, 1], [1, 2]]
+
+
+@pytest.mark.parametrize("looks", range(1, 4))
+def test_a_document_may_expire_during_a_handlers_write(client, looks):
+    locks = client.shop.locks
+    locks.create_index("at", expireAfterSeconds=60)
+    start = dt.datetime.now(dt.UTC).replace(tzinfo=None)
+    locks.insert_one({"_id": "a", "at": start})
+
+    @App("shop", client).once(key="owner")
+    def take(owner):
+        later = itertools.repeat(start + dt.timedelta(seconds=61))
+        with mock.patch("mongomock.utcnow", side_effect=itertools.chain([start] * looks, later)):
+            return locks.update_one({"_id": "a"}, {"$set": {"owner": owner}}).matched_count
+
+    assert take("me") == locks.count_documents({"owner": "me"})

@@ -96,5 +96,6 @@ def _on_search(
     return (
         changes.working_copy(key)
         for document in matches
-        if (key := keys[id(document)]) in changes.documents  # a TTL index may have removed it
+        # A TTL index may have removed it, before or after `keys` was built.
+        if id(document) in keys and (key := keys[id(document)]) in changes.documents
     )
