@@ -60,6 +60,23 @@ def test_a_first_copy_in_the_window_counts_once_if_its_duplicate_is_not_rewound(
 
 
 @extended
+def test_the_plan_for_one_partition_counts_the_keys_of_the_others_apart(two_partitions):
+    room = two_partitions
+    room.send("ab", 0)
+    room.send("cde", 1)
+    room.work()
+
+    def plan(*options):
+        return text_of(room.seek(*options, "--forget-keys", "--dry-run"))
+
+    output = plan("--partition", 0, "--from", 1)
+    assert "lie outside the range: 1." in output
+    assert "other partitions have used them: 3." in output
+    assert "widen the range" not in plan("--partition", 0, "--from", 0)
+    assert "other partitions" not in plan("--from", 1)
+
+
+@extended
 def test_the_dry_run_lists_what_has_taken_effect_and_changes_nothing(room):
     room.deploy("bad", fails="d")
     room.send("ababcd")

@@ -78,6 +78,11 @@ def _explain_kept_keys(name: str, counts: KeyCounts) -> None:
             f"Keys that stay because Kafka no longer has their messages: {counts.without_message}. "
             "Nothing would repeat their writes, so do not undo those."
         )
+    if counts.of_other_partitions:
+        output.say(
+            f"Keys that stay because other partitions have used them: {counts.of_other_partitions}."
+            " Repair each of those separately, if it needs it and you have not done so yet."
+        )
     if counts.of_other_topics:
         output.say(
             f"Keys that stay because another topic has used them: {counts.of_other_topics}. Repair "

@@ -55,9 +55,10 @@ class KeyCounts:
 
     Attributes:
         found: Their messages are in the range.
-        outside: Their messages lie before the range, or in another partition.
+        outside: Their messages lie before the range, in its partitions.
         last_outside: When the latest of those was used.
         without_message: Kafka has deleted their messages, or has others in their place.
+        of_other_partitions: Their messages are in partitions that are not rewound.
         of_other_topics: Another topic with the same `name` has used them.
         of_functions: An `@app.once` function has used them, so they name no message.
         messages_without_record: How many processed messages of the range no record names.
@@ -67,6 +68,7 @@ class KeyCounts:
     outside: int = 0
     last_outside: dt.datetime | None = None
     without_message: int = 0
+    of_other_partitions: int = 0
     of_other_topics: int = 0
     of_functions: int = 0
     messages_without_record: int = 0
@@ -164,9 +166,11 @@ class UsedKeys:
         position = self._positions.get(origin.partition)
         if origin.topic != self._topic:
             counts.of_other_topics += 1
-        elif position is not None and origin.offset < position.earliest:
+        elif position is None:
+            counts.of_other_partitions += 1
+        elif origin.offset < position.earliest:
             counts.without_message += 1
-        elif position is None or origin.offset < self._starts[position]:
+        elif origin.offset < self._starts[position]:
             counts.outside += 1
             used_at = record[CREATED_FIELD]
             counts.last_outside = max(counts.last_outside or used_at, used_at)
