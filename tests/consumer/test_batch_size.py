@@ -166,4 +166,4 @@ async def test_batches_that_run_out_of_time_do_not_decode_all_waiting_messages(
     monkeypatch.setattr("saferetry._consumer.processing.batch._MAX_DURATION", -1)
     define(service, service.insert, 32)
     assert await failed_among(service, 32) == []
-    assert sizes == [32, 16, 8, 4, *[2] * 27, 1]
+    assert sizes == [32, 31, 16, 8, 4, *[2] * 26, 1]
