@@ -12,6 +12,7 @@ import pytest
 from bson import MaxKey, MinKey
 from pymongo.server_api import ServerApi
 
+from saferetry import App
 from saferetry._cli.doctor import examine
 from saferetry.errors import ConfigurationError
 from tests.support import PATIENCE, eventually, random_name
@@ -108,6 +109,29 @@ async def test_a_balanced_collection_is_refused_until_its_balancing_is_disabled(
     with refused_if_unsafe:
         await done(handle(1))
     assert service.runs == (0 if is_unsafe else 1)
+
+    cluster.disable_balancing(counters)
+    await done(handle(1))
+    assert service.stored() == [1]
+
+
+async def test_the_check_follows_a_client_that_maps_database_names(
+    service, cluster, counters, database_name, refused_if_unsafe, monkeypatch
+):
+    client = service.app.client
+    look_up = type(client).__getitem__
+
+    def for_tenant(self, name):
+        return look_up(self, database_name if name == "tenant" else name)
+
+    async def insert(key):
+        await service.insert(key)
+
+    monkeypatch.setattr(type(client), "__getitem__", for_tenant)
+    app = App(random_name("tenants"), client, database="tenant")
+    handle = app.once(key="key")(service.api.function(insert))
+    with refused_if_unsafe:
+        await done(handle(1))
 
     cluster.disable_balancing(counters)
     await done(handle(1))
