@@ -45,6 +45,7 @@ from saferetry._transaction.replay.observation import (
 from saferetry._transaction.replay.order import DEFINED, Order, order_of
 from saferetry._transaction.replay.search import WriteIndex, Writes
 from saferetry._transaction.replay.snapshots import (
+    may_be_generated,
     pin_id,
     pin_upserted_id,
     snapshot,
@@ -241,7 +242,8 @@ class StatementLog:
             return
         if bulk is not None:
             for index, upserted_id in reply["upserted"]:
-                bulk.replace_write(index, partial(pin_id, upserted_id=upserted_id))
+                if may_be_generated(upserted_id):
+                    bulk.replace_write(index, partial(pin_id, upserted_id=upserted_id))
         if exchange.open_cursor:
             self._cursor_orders[exchange.open_cursor] = exchange.order
         statement = Statement(
