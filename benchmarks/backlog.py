@@ -36,7 +36,7 @@ from tests.support.broker import Broker
 
 # The backlogs of consumers that write each message alone, and in bulk. Each takes a few seconds.
 SMALL_BACKLOG = 400
-LARGE_BACKLOG = 12_000
+LARGE_BACKLOG = 24_000
 
 _TIMEOUT = 180.0  # seconds
 _CHECK_INTERVAL = 0.02  # seconds; a shorter one would take CPU time from the consumer

@@ -5,7 +5,7 @@ Each of them works on a `Job` until it is told to stop.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from multiprocessing.synchronize import Event
 from typing import Any
 
 import pymongo
-from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, Consumer, Message, TopicPartition
 from pymongo.database import Database
 
 import saferetry
@@ -35,7 +35,19 @@ class Job:
 
 
 def consume_with_pymongo(job: Job, stop: Event, *, batch: bool = False) -> None:
-    """Poll, write and commit in a loop, at least once. Each thread has its own partitions."""
+    """Write each message or each poll with plain PyMongo, at least once."""
+
+    def store_each(database: Database, messages: list[Message]) -> None:
+        for message in messages:
+            job.workload.store(database, message)
+
+    poll_in_threads(job, stop, job.workload.store_many if batch else store_each)
+
+
+def poll_in_threads(
+    job: Job, stop: Event, store: Callable[[Database, list[Message]], None]
+) -> None:
+    """Poll, store and commit in a loop. Each thread has its own partitions."""
     settings = {"bootstrap.servers": job.broker, "group.id": job.name, "enable.auto.commit": False}
 
     def loop(partitions: range) -> None:
@@ -44,14 +56,9 @@ def consume_with_pymongo(job: Job, stop: Event, *, batch: bool = False) -> None:
                 [TopicPartition(job.name, each, OFFSET_BEGINNING) for each in partitions]
             )
             while not stop.is_set():
-                if not (messages := consumer.consume(BULK_SIZE, _POLL_TIMEOUT)):
-                    continue
-                if batch:
-                    job.workload.store_many(database, messages)
-                else:
-                    for message in messages:
-                        job.workload.store(database, message)
-                consumer.commit()
+                if messages := consumer.consume(BULK_SIZE, _POLL_TIMEOUT):
+                    store(database, messages)
+                    consumer.commit()
 
     with pymongo.MongoClient(job.uri) as client, ThreadPoolExecutor(job.workers) as threads:
         database = client[job.name]

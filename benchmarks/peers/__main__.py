@@ -5,7 +5,8 @@ keyed batch and the sink also run with two. The result is the median over the ro
 written as JSON, for `benchmarks.peers.chart`.
 
 The server's CPU time for a message limits any client: on this machine's cores, none that sends the
-same commands can exceed the *ceiling*, even if it and the broker took no time at all.
+same commands can exceed the *ceiling*, even if it and the broker took no time at all. With
+`--keyed`, those commands are also sent by hand, which shows what a faster wrapper could still gain.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ from benchmarks.backlog import (
 )
 from benchmarks.consumers import consume_with_keys
 from benchmarks.kafka import BATCH_UPSERTS, BUFFERED_SALES, BUFFERED_UPSERTS, SINGLE_UPSERTS
+from benchmarks.peers.by_hand import consume_by_hand
 from benchmarks.peers.connect import GROUP, connect_worker, consume_with_connect, sink_version
 from benchmarks.peers.fast_stream import consume_with_faststream
 from benchmarks.relay import DELAY, LOOPBACK, NETWORKS, mongodb_uris
@@ -50,6 +52,7 @@ KEYED_UPSERTS = Variant(
     "@app.topic, batch=True, key=", UPSERT, consume_with_keys, LARGE_BACKLOG, is_exactly_once=True
 )
 KEYED_WITH_TWO = replace(KEYED_UPSERTS, name=f"{KEYED_UPSERTS.name}, 2 workers", workers=2)
+BY_HAND = Variant("its commands by hand, 2 threads", UPSERT, consume_by_hand, LARGE_BACKLOG, 2)
 
 
 def sinks_at(port: int) -> tuple[Variant, Variant]:
@@ -146,6 +149,7 @@ def print_summary(comparison: Comparison, sink: Variant, sink_with_two: Variant)
             KEYED_WITH_TWO,
             sink_with_two,
         ),
+        ("its five commands by hand in two threads, over Kafka Connect", BY_HAND, sink),
     )
     print()
     for label, variant, reference in rows:
@@ -160,7 +164,9 @@ def main() -> None:
     parser.add_argument(
         "--time-limit", type=float, default=280, help="seconds; leaves out rounds that do not fit"
     )
-    parser.add_argument("--keyed", action="store_true", help="only the keyed batch and the sink")
+    parser.add_argument(
+        "--keyed", action="store_true", help="only the keyed batch, the sink, and the floor by hand"
+    )
     options = parser.parse_args()
     deadline = time.monotonic() + options.time_limit
     options.output.parent.mkdir(parents=True, exist_ok=True)
@@ -172,7 +178,10 @@ def main() -> None:
         setup = describe_setup(uris[LOOPBACK], port, options)
         sink, sink_with_two = sinks_at(port)
         keyed_and_sinks = [KEYED_UPSERTS, sink, KEYED_WITH_TWO, sink_with_two]
-        variants = keyed_and_sinks if options.keyed else variants_with(keyed_and_sinks)
+        if options.keyed:
+            variants = keyed_and_sinks = [*keyed_and_sinks, BY_HAND]
+        else:
+            variants = variants_with(keyed_and_sinks)
         with closing(Comparison(variants, broker, uris, options.scale)) as comparison:
             comparison.warm_up()
             run_rounds(comparison, options.rounds, deadline)
