@@ -115,20 +115,41 @@ async def test_a_balanced_collection_is_refused_until_its_balancing_is_disabled(
     assert service.stored() == [1]
 
 
+class NarrowDatabase:
+    """A wrapper that offers only collections."""
+
+    def __init__(self, database):
+        self.get_collection = database.get_collection
+
+    def __getitem__(self, name):
+        return self.get_collection(name)
+
+
+@pytest.mark.parametrize(
+    ("method", "wrap"),
+    [("__getitem__", None), ("get_database", None), ("__getitem__", NarrowDatabase)],
+)
 async def test_the_check_follows_a_client_that_maps_database_names(
-    service, cluster, counters, database_name, refused_if_unsafe, monkeypatch
+    service, cluster, counters, database_name, login, refused_if_unsafe, monkeypatch, method, wrap
 ):
     client = service.app.client
-    look_up = type(client).__getitem__
+    look_up = getattr(type(client), method)
+    tenant = random_name("tenant")
+    if method == "get_database":  # the records then stay under the unmapped name
+        roles = [{"role": "readWrite", "db": tenant}]
+        cluster.admin.admin.command("grantRolesToUser", login["username"], roles=roles)
 
-    def for_tenant(self, name):
-        return look_up(self, database_name if name == "tenant" else name)
+    def for_tenant(self, name, **options):
+        if name != tenant:
+            return look_up(self, name, **options)
+        database = look_up(self, database_name, **options)
+        return wrap(database) if wrap else database
 
     async def insert(key):
         await service.insert(key)
 
-    monkeypatch.setattr(type(client), "__getitem__", for_tenant)
-    app = App(random_name("tenants"), client, database="tenant")
+    monkeypatch.setattr(type(client), method, for_tenant)
+    app = App(random_name("tenants"), client, database=tenant)
     handle = app.once(key="key")(service.api.function(insert))
     with refused_if_unsafe:
         await done(handle(1))
