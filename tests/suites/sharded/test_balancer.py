@@ -116,19 +116,19 @@ async def test_a_balanced_collection_is_refused_until_its_balancing_is_disabled(
 
 
 class NarrowDatabase:
-    """A wrapper that offers only collections."""
+    """A wrapper that offers only collections, commands and aggregations."""
 
     def __init__(self, database):
         self.get_collection = database.get_collection
+        self.command = database.command
+        self.aggregate = database.aggregate
 
     def __getitem__(self, name):
         return self.get_collection(name)
 
 
-@pytest.mark.parametrize(
-    ("method", "wrap"),
-    [("__getitem__", None), ("get_database", None), ("__getitem__", NarrowDatabase)],
-)
+@pytest.mark.parametrize("wrap", [None, NarrowDatabase])
+@pytest.mark.parametrize("method", ["__getitem__", "get_database"])
 async def test_the_check_follows_a_client_that_maps_database_names(
     service, cluster, counters, database_name, login, refused_if_unsafe, monkeypatch, method, wrap
 ):
