@@ -10,7 +10,7 @@ from contextlib import ExitStack, nullcontext
 from typing import Any
 
 import pytest
-from pymongo import MongoClient
+from pymongo import MongoClient, version_tuple
 
 import saferetry
 from saferetry._base import log_limit
@@ -173,6 +173,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         unavailable.append("linux")
     if sys.version_info < (3, 15):
         unavailable.append("python_3_15")
+    if version_tuple < (4, 19):
+        unavailable.append("pymongo_4_19")
     on_request = ("framework", "history", "whole_table")
     unavailable += [mark for mark in on_request if mark not in config.option.markexpr]
     if unavailable:

@@ -133,6 +133,7 @@ def test_a_dataclasss_rules_are_found_before_pydantic_is_loaded(run):
 
 
 @pytest.mark.extended
+@pytest.mark.pymongo_4_19  # an older one needs daemon threads, which a subinterpreter forbids
 def test_a_handler_runs_in_a_subinterpreter(mongod, database_name, admin):
     work = f"""if True:
         from saferetry import App, MongoClient
