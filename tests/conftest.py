@@ -173,6 +173,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         unavailable.append("linux")
     if sys.version_info < (3, 15):
         unavailable.append("python_3_15")
+    if version_tuple < (4, 18):
+        unavailable.append("pymongo_4_18")
     if version_tuple < (4, 19):
         unavailable.append("pymongo_4_19")
     on_request = ("framework", "history", "whole_table")

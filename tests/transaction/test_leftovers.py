@@ -162,6 +162,9 @@ async def test_failed_release_is_repeated_only_after_a_backoff(service, admin, d
     assert service.log.sends("killSessions") == 2
 
 
+# The pool of PyMongo 4.17 keeps a traceback in the frame that it describes. That cycle holds the
+# callers' variables with plain PyMongo too, and saferetry cannot reach it from the error.
+@pytest.mark.pymongo_4_18
 @pytest.mark.usefixtures("without_cycle_collector")
 @pytest.mark.parametrize(
     ("command", "fault"),
@@ -203,6 +206,7 @@ async def test_a_swallowed_error_does_not_keep_the_calls_variables(
     assert [reference() for reference in references] == [None] * len(references)
 
 
+@pytest.mark.pymongo_4_18
 @pytest.mark.usefixtures("without_cycle_collector")
 @pytest.mark.parametrize("is_in_handler", [True, False])
 async def test_a_resent_bulk_write_does_not_keep_its_callers_variables(service, is_in_handler):
