@@ -176,7 +176,10 @@ def test_each_range_reads_only_its_own_products(job, options):
     updates = database.system.profile.find({"op": "update", "ns": job.products.full_name})
     examined = [each["docsExamined"] for each in updates]
     assert len(examined) == 5
-    assert max(examined) <= 1002  # a clustered collection also reads the neighbours
+    if "clusteredIndex" in options and database.client.server_info()["versionArray"] < [7]:
+        assert min(examined) == PRODUCTS  # the manual's exception
+    else:
+        assert max(examined) <= 1002  # a clustered collection also reads the neighbours
     assert job.prices() == ONCE
 
 
