@@ -17,7 +17,7 @@ from tests.support import random_name
 from tests.support.driving import done
 
 PRELUDE = """
-import collections, logging, threading
+import collections, contextlib, logging, threading
 from dataclasses import dataclass, field
 import saferetry
 from pymongo import UpdateOne
@@ -69,6 +69,7 @@ def method(body, members="def __init__(self): self.seen = set()", header="class 
 
 GUARD = "if event in seen: return\nseen.add(event)\n"
 OWN_GUARD = GUARD.replace("seen", "self.seen")
+FAILS_ONCE = "if event not in seen:\n  seen.add(event)\n  WRITE\n  raise KeyError\n"
 
 LOSING = {
     "an early return": handler(f"{GUARD}WRITE"),
@@ -78,6 +79,17 @@ LOSING = {
     "a loop": handler("for x in event:\n  if x in seen: continue\n  seen.add(x)\n  WRITE"),
     "a lock": handler(f"with lock:\n{textwrap.indent(GUARD, '  ')}WRITE"),
     "a try": handler(f"{GUARD}try: WRITE\nexcept KeyError: raise ValueError"),
+    "a raise that is caught": handler(
+        f"{GUARD}try:\n  WRITE\n  raise KeyError\nexcept KeyError: pass"
+    ),
+    "a raise that is caught around the guard": handler(
+        f"try:\n{textwrap.indent(FAILS_ONCE, '  ')}except KeyError: pass"
+    ),
+    "a raise that is suppressed": handler(
+        f"with contextlib.suppress(KeyError):\n{textwrap.indent(FAILS_ONCE, '  ')}"
+    ),
+    "a raise after a return": handler(f"{GUARD}WRITE\nif event: return\nraise KeyError"),
+    "a raise under a condition": handler(f"{GUARD}WRITE\nif not event: raise KeyError"),
     "an optional ID": handler(
         "if event and event in seen: return\nWRITE\nif event: seen.add(event)"
     ),
@@ -107,6 +119,11 @@ CORRECT = {
             seen.add(event)
             report_unknown(event)
     """),
+    "a test that fails once": handler(f"{FAILS_ONCE}WRITE"),
+    "a test that fails once under a lock": handler(
+        f"with lock:\n{textwrap.indent(FAILS_ONCE, '  ')}"
+    ),
+    "a test that fails once and then returns": handler(f"{GUARD}WRITE\nraise KeyError"),
     "an alert after the write": handler(f"WRITE\n{GUARD}page_operator(event)"),
     "an alert as the only work": handler(f"{GUARD}page_operator(event)"),
     "a local set": handler(f"seen = set()\n{GUARD}WRITE"),
