@@ -1,8 +1,7 @@
 """What a chunk migration does to a transaction that its shard rolls back, with plain PyMongo.
 
 This reproduces the fault of MongoDB 8 for which handlers refuse a balanced cluster. If it fails on
-a new release, that release may have fixed the fault: revisit the versions in `balancer.py` and in
-the doctor.
+a new release, that release may have fixed the fault: revisit the versions in `balancer.py`.
 """
 
 from concurrent.futures import ThreadPoolExecutor
