@@ -79,8 +79,6 @@ KEYED = {**LIST, "key": "event.id", "same": ("event.n",)}
 # The sizes of each case, and the run for one of them.
 CASES: dict[str, tuple[tuple[int, int, int], Callable[[int], Run]]] = {
     "partitions": ((50, 200, 800), lambda n: Run(2 * n, partitions=n)),
-    # On a single member, the linearizable read after a failure waits up to 100 ms for a flush of
-    # the journal. The writes of other partitions cause one sooner.
     "letters": ((300, 1_000, 3_000), lambda n: Run(n, partitions=4, fails_every=1)),
     "letters-in-lists": ((30, 100, 300), lambda n: Run(20 * n, fails_every=20, options=KEYED)),
     "list-size": (

@@ -35,6 +35,24 @@ def test_restart_from_a_short_lived_thread_keeps_acknowledged_writes():
         assert orders.count_documents({}) == 100
 
 
+def journal_interval_of(server):
+    with server.direct() as client:
+        return client.admin.command("getParameter", journalCommitInterval=1)[
+            "journalCommitInterval"
+        ]
+
+
+def test_single_member_flushes_its_journal_often(mongod):
+    assert journal_interval_of(mongod) == 5
+
+
+@pytest.mark.server
+@pytest.mark.parametrize("options", [{"initiate": False}, {"flushes_often": False}], ids=str)
+def test_server_whose_crash_should_lose_writes_keeps_the_default_interval(options):
+    with Mongod(**options) as server:
+        assert journal_interval_of(server) == 100
+
+
 def test_paused_server_executes_pending_commands_when_resumed(mongod, database_name):
     with MongoClient(mongod.uri, retryWrites=False) as client:
         client[database_name].c.insert_one({})

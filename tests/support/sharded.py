@@ -191,6 +191,7 @@ class ShardedCluster:
                 parameters=self._parameters,
                 extra_args=[role, "--keyFile", str(key_file)],
                 binary=binary,
+                flushes_often=False,  # so that a crash loses what is not yet in the journal
             )
 
         config = self._config = replica_set("configuration", "--configsvr")

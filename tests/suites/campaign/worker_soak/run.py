@@ -42,7 +42,7 @@ class Soak:
     """What can be done to a running worker. Each step waits until the worker has dealt with it."""
 
     def __init__(self, stack: ExitStack) -> None:
-        self._mongod = stack.enter_context(Mongod())
+        self._mongod = stack.enter_context(Mongod(flushes_often=False))  # crashes lose writes
         self._cluster = KraftCluster()
         broker = stack.enter_context(Broker(self._cluster))
         topics = [NewTopic(name, 1, 1) for name in (*TOPICS, DEAD_LETTERS, RECEIPTS)]
