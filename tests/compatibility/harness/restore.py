@@ -79,5 +79,7 @@ def _make_due(documents):
     """Keep a test from waiting if this machine's clock is behind that of the recording."""
     now = dt.datetime.now(dt.UTC).replace(tzinfo=None)
     for document in documents:
+        if document.get("delay"):
+            continue  # a timer that is meant to be scheduled, for years after the recording
         for field in document.keys() & {"due", "until"}:
             document[field] = min(document[field], now)

@@ -1,4 +1,4 @@
-"""A service that runs unchanged on 0.4 and on this release, and notes which one did the work."""
+"""A service that runs unchanged on 0.18 and on this release, and notes which one did the work."""
 
 import json
 import sys
@@ -25,7 +25,16 @@ def send_mail(order: Order, *, idempotency_key: str = "") -> None:
     db.mails.insert_one({"value": str(order.number), "key": idempotency_key})
 
 
+@app.timer
+def expire(order: Order, *, is_final: bool = False) -> None:
+    """Fires twice for each order: the handler sets it, and then it sets itself."""
+    db.expiries.insert_one({"number": order.number, "is_final": is_final})
+    if not is_final:
+        expire.after(0.1, order, is_final=True)
+
+
 def apply(number):
+    expire.after(0, Order(number=number))
     app.publish(f"{name}.placed", Order(number=number))
     send_mail(Order(number=number))
     db.effects.insert_one({"value": str(number), "member": member, "source": saferetry.__file__})
