@@ -1,5 +1,6 @@
 """Batches of one process that have a key in common take turns, so that neither runs in vain."""
 
+import asyncio
 import json
 import threading
 from collections import Counter
@@ -8,6 +9,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from saferetry import AsyncMongoClient
 from saferetry._consumer.processing.keys_in_flight import KeysInFlight
 from tests.support import PATIENCE, eventually
 
@@ -119,3 +121,47 @@ def test_batches_that_outlast_the_wait_are_not_waited_for(driven_clock):
 
     assert not waits_after_a_batch_of(3)
     assert waits_after_a_batch_of(0)
+
+
+def define_async(shop, before_write):
+    """Like `define`, with an async client."""
+    app = shop.app(client=AsyncMongoClient)
+
+    @app.topic(shop.name, key="event.id", same=())
+    async def store(event: dict):
+        await asyncio.to_thread(before_write, event["id"])
+        await app.client[shop.db.name].effects.insert_one({"value": event["id"]})
+
+    return app
+
+
+@pytest.mark.parametrize("define_app", [define, define_async])
+def test_key_that_has_a_record_makes_no_batch_wait(open_shop, monkeypatch, define_app):
+    monkeypatch.setattr(f"{EXECUTION}.PATIENCE", 10 * PATIENCE)
+    shop = open_with(open_shop, ["heartbeat"], ["heartbeat"])
+    shop.consume(define_app(shop, lambda _: None))
+    for partition, order in enumerate("ab"):
+        shop.produce([json.dumps({"id": each}) for each in (order, "heartbeat")], partition)
+    both = threading.Barrier(2, timeout=PATIENCE)
+    shop.consume(define_app(shop, lambda _: both.wait()), workers=2)
+    assert sorted(shop.effects) == ["a", "b", "heartbeat"]
+
+
+def test_lookup_ends_only_the_waits_for_the_keys_that_it_has_found():
+    flight, started = KeysInFlight(), []
+
+    def run(*keys):
+        with flight.turn("orders", set(keys), 10 * PATIENCE):
+            started.append(keys)
+
+    with ThreadPoolExecutor(2) as threads, ExitStack() as first:
+        first.enter_context(flight.turn("orders", {"heartbeat", "a"}, PATIENCE))
+        threads.submit(run, "heartbeat", "a")
+        eventually(lambda: len(flight._batches) == 2)
+        threads.submit(run, "heartbeat", "b")
+        eventually(lambda: len(flight._batches) == 3)
+        flight.on_recorded("refunds", {"a"})
+        flight.on_recorded("orders", {"heartbeat"})
+        eventually(lambda: started)
+        assert started == [("heartbeat", "b")]
+    assert started == [("heartbeat", "b"), ("heartbeat", "a")]
