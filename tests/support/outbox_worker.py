@@ -9,10 +9,10 @@ from tests.support import eventually
 
 
 @contextmanager
-def running(app: App) -> Iterator[None]:
+def running(app: App, kafka: str | None = None) -> Iterator[None]:
     """Run the app in the background; on exit, stop it and raise its error, if any."""
     with ThreadPoolExecutor(1) as pool:
-        run = pool.submit(app.run)
+        run = pool.submit(app.run, kafka)
         try:
             yield
         finally:
