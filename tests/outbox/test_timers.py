@@ -9,34 +9,16 @@ import pymongo
 import pytest
 from bson import Int64
 
-from saferetry import events, outside_transaction
+from saferetry import outside_transaction
 from saferetry._base import clock
-from saferetry._base.steps import run, run_async
-from saferetry._outbox.calls.queue import CallQueue
-from saferetry._registry import registry_of
 from saferetry._retry.reaper import TransactionTag
 from saferetry.errors import PostponeCall
 from tests.outbox.running import TIMEOUT, committing, pending, running
-from tests.support.clock import shorten_backoff
+from tests.outbox.timers import HOUR, claim, outcomes, server_time, short_pauses
 from tests.support.driving import done
 from tests.support.service import sync_only
 
-HOUR = 3_600
-
-
-@pytest.fixture(autouse=True)
-def short_pauses(monkeypatch):
-    shorten_backoff(monkeypatch, 0.01, "AFTER_COMMIT_CALL", "CALL_QUEUE")
-    monkeypatch.setattr("saferetry._outbox.calls.workers._POLL_INTERVAL", 0.01)
-
-
-@pytest.fixture
-def outcomes():
-    """The kind of each event about a timer."""
-    seen = []
-    stop = events.listen(lambda event: "timer:" in event.handler and seen.append(event.kind))
-    yield seen
-    stop()
+__all__ = ["outcomes", "short_pauses"]
 
 
 def counting(service, errors=(), **options):
@@ -53,26 +35,10 @@ def counting(service, errors=(), **options):
     return count
 
 
-def server_time(service):
-    return service.plain_db.command("hello")["localTime"]
-
-
 def make_due(service, seconds_ago=0):
     due = server_time(service) - dt.timedelta(seconds=seconds_ago)
     service.plain_db.saferetry_outbox.update_many({}, {"$set": {"due": due}})
     return due
-
-
-async def steps(service, operation):
-    return await run_async(operation) if service.api.is_async else run(operation)
-
-
-async def claim(service):
-    """Return a claimed timer, and a function that makes an attempt at it."""
-    registry = registry_of(service.app)
-    (function,) = registry.functions.values()
-    call = await steps(service, CallQueue(registry.outbox, [function]).claim([function.name]))
-    return call, lambda: steps(service, function.call(call, service.client))
 
 
 @pytest.mark.both_runners

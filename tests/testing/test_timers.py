@@ -14,14 +14,11 @@ from saferetry.errors import ConfigurationError, ParkCall, PostponeCall, Transac
 from saferetry.testing import AsyncMockClient, MockClient, drain, feed_async
 from tests.outbox.running import committing
 from tests.support.driving import done
+from tests.testing.timers import counts, timer
 
 
 class Order(BaseModel):
     total: Decimal
-
-
-def timer(shop, **options):
-    return lambda work: shop.app.timer(**options)(shop.api.function(work))
 
 
 def noting(shop, fired):
@@ -32,11 +29,6 @@ def noting(shop, fired):
         fired.append(name)
 
     return note
-
-
-async def counts(shop):
-    backlog = await done(shop.app.backlog())
-    return {kind: count for kind, count in backlog.items() if count and kind != "oldest"}
 
 
 async def test_an_order_looks_again_until_its_stock_has_come(shop):

@@ -106,6 +106,12 @@ class ArgumentCodec:
             kwargs[_KEY_PARAMETER] = stored["id"]
         return args, kwargs
 
+    def without_key(self, kwargs: Mapping[str, object]) -> Mapping[str, object]:
+        """Return the keywords from `decode` that belong to `signature`."""
+        if not self._takes_key:
+            return kwargs
+        return {name: value for name, value in kwargs.items() if name != _KEY_PARAMETER}
+
     def explain_misfit(self, stored: Document, client: AnyClient) -> str | None:
         """Return why the function could not take a stored call, and the remedy, or else None.
 
