@@ -91,6 +91,23 @@ class CallSelection:
         yield from first
         yield from timers
 
+    def with_key(self, parts: Sequence[str]) -> list[ParkedCall]:
+        """Return the timers whose key is or begins with these parts, even if they are parked.
+
+        Raises:
+            ConfigurationError: a part is empty, or the function is unknown and has no such timer.
+        """
+        require(all(parts), "--key is empty: give a timer's key")
+        found = self.run_steps(parked.find_keyed(self.store, parts))
+        if found is None:
+            output.note(
+                "The outbox has no index of keys, which the first timer with a key creates. "
+                "--scheduled lists all timers."
+            )
+        timers = [each for each in found or () if self._function in (None, each.function)]
+        self._require_function(timers)
+        return timers
+
     def adjective_of(self, call: ParkedCall) -> str:
         """Return `adjective`, or "repeated" or "scheduled" for a call that `with_waiting` adds."""
         if call.is_repeated:

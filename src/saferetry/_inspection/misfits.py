@@ -14,8 +14,10 @@ from saferetry._driver.types import AnyClient, Document
 from saferetry._error_details import with_reason
 from saferetry._health.model import MisfitTimer
 from saferetry._outbox.calls.functions import AfterCommitFunction
+from saferetry._outbox.calls.timers import TimerFunction
 from saferetry._outbox.report import Timers
 from saferetry._outbox.store import OutboxStore, as_scheduled
+from saferetry.errors import ParkCall
 
 # Of each function's timers, so many of those that are due first are tried, and of the last.
 _SAMPLE_SIZE = 5
@@ -26,7 +28,9 @@ def find_misfits(
 ) -> Steps[list[MisfitTimer]]:
     """Return for each function the first of the sampled timers that it could not run, if any."""
     misfits = []
-    for function in (functions[each.function] for each in waiting if each.function in functions):
+    for function in (functions.get(each.function) for each in waiting):
+        if not isinstance(function, TimerFunction):
+            continue  # the lack of a function is a problem of its own
         for timer in (yield from _sample(store, function.name)):
             if reason := _explain(function, timer, store.client):
                 misfits.append(MisfitTimer(function.name, timer["id"], reason))
@@ -43,8 +47,13 @@ def _sample(store: OutboxStore, name: str) -> Steps[list[Document]]:
     return timers
 
 
-def _explain(function: AfterCommitFunction, timer: Document, client: AnyClient) -> str | None:
+def _explain(function: TimerFunction, timer: Document, client: AnyClient) -> str | None:
     try:
-        return function.arguments.explain_misfit(timer, client)
+        if reason := function.arguments.explain_misfit(timer, client):
+            return reason
+        function.check_key(timer, client)
+    except ParkCall as exc:
+        return str(exc)
     except Exception as exc:  # noqa: BLE001 - a validator may raise anything, as in a worker
         return f"its arguments raise {with_reason(error_name(exc), exc)}"
+    return None
