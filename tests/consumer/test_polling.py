@@ -1,5 +1,6 @@
 """Assigning and polling. CI repeats these tests with the oldest supported confluent-kafka."""
 
+import logging
 import time
 
 import pytest
@@ -51,3 +52,16 @@ def test_nothing_is_fetched_for_a_new_partition_however_slow_the_polling_thread(
 
         consumer.resume(consumer.assignment())
         assert eventually(lambda: consumer.poll(1), TIMEOUT).value() == b"a"
+
+
+def test_a_start_at_offset_zero_wakes_the_fetching_thread(shop, caplog):
+    """That thread would otherwise sleep for the rest of a second."""
+    app = shop.app()
+    shop.add_insert_handler(app)
+    shop.produce("a")
+    with caplog.at_level(logging.DEBUG, "librdkafka"):
+        shop.consume(
+            app, debug="topic,queue,fetch", logger=logging.getLogger("librdkafka"), log_level=7
+        )
+    since_resuming = caplog.text.partition(f"Resuming {shop.name} [0]")[2]
+    assert "Wake-up" in since_resuming.partition(f"Pause {shop.name} [0]")[0]

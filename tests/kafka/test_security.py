@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 import trustme
+from confluent_kafka import TopicPartition
 
 from saferetry import App
 from saferetry._consumer.admin.redrive import DeadLetterQueue, LetterFilter
 from saferetry._consumer.admin.seek import positions
+from saferetry._consumer.polling.fetcher import wake_fetching_threads
+from saferetry._kafka import clients
+from saferetry._kafka.config import KafkaConfig
 from saferetry._registry import registry_of
 from saferetry.errors import SafeRetryError
 from tests.cli.project import get, project
-from tests.support import eventually, fail_command
+from tests.support import PATIENCE, eventually, fail_command
 from tests.support.secure_broker import Permission, SecureBroker
 from tests.support.secure_mongod import secure_mongod
 from tests.support.shop import Shop
@@ -98,6 +103,15 @@ def test_commands_need_no_more_than_to_read_the_dead_letters(kafka, shop, app, a
     registry = registry_of(app)
     queue = DeadLetterQueue(app.name, registry.records, registry.topics, login, shop.dead)
     assert len(list(queue.scan(LetterFilter()))) == 1
+
+
+def test_waking_the_fetching_threads_keeps_the_login(kafka, shop, acls) -> None:
+    config = KafkaConfig(shop.name, kafka.create_user(acls.values()))
+    with closing(clients.partition_reader(config)) as consumer:
+        wake_fetching_threads(consumer, config)
+        # The group's coordinator gets a connection of its own, which logs in only now.
+        (committed,) = consumer.committed([TopicPartition(shop.name, 0)], PATIENCE)
+    assert committed.error is None
 
 
 def test_wrong_password_is_reported_but_not_shown(kafka, shop, app, acls, caplog) -> None:

@@ -1,5 +1,7 @@
 """The relay delivers what was published, and holds back only the topic that refuses a message."""
 
+import logging
+import re
 import time
 
 import pytest
@@ -49,6 +51,20 @@ def test_a_backlog_and_later_messages_arrive_in_order(shop, publisher, client):
         publisher.wait_until_sent()
     step_runner_for(app.client)(closing_steps(app.client))
     assert publisher.received() == [*backlog, "later"]
+
+
+def test_the_coordinator_is_not_looked_up_on_the_bootstrap_connection(
+    publisher, caplog, monkeypatch
+):
+    """librdkafka closes that connection, and repeats a lost lookup only after half a second."""
+    debugging = {"debug": "protocol", "logger": logging.getLogger("librdkafka"), "log_level": 7}
+    publisher.publish("a")
+    monkeypatch.setattr("saferetry._outbox.relay.producer._CONNECT_TIMEOUT", TIMEOUT)
+    with caplog.at_level(logging.DEBUG, "librdkafka"), publisher.relay(**debugging):
+        publisher.wait_until_sent()
+    lookups = [text for text in caplog.messages if re.search("producer.*Sent FindCoord", text)]
+    assert lookups
+    assert not [text for text in lookups if "bootstrap" in text]
 
 
 def test_a_message_arrives_unchanged_with_its_id(shop, publisher):
