@@ -43,6 +43,7 @@ nav:
           - kafka.md
           - dead-letters.md
           - outbox.md
+          - timers.md
       - Operate:
           - operations.md
           - sharded-clusters.md
