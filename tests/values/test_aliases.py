@@ -120,8 +120,18 @@ def test_a_result_that_0_17_stored_under_an_alias_is_read_and_written_alike():
     assert stored(Outcome, Accepted(cents=5)).typed.items() >= of_0_17.items()
 
 
-def test_a_value_that_0_17_stored_as_plain_bson_gets_no_form_that_it_cannot_read():
-    assert stored(Status, State.PAID).typed == {}
+def test_a_member_that_bson_takes_for_another_keeps_its_class():
+    assert read_back(State.PAID, stored_as=Status) is State.PAID
+
+
+def test_an_alias_of_plain_data_is_stored_only_once():
+    assert stored(Document, {"name": "ann"}).typed is None
+
+
+def test_the_exact_form_that_0_18_stored_for_an_alias_of_plain_data_is_read():
+    text = '{"data":{"name":"ann"},"by_alias":false,"unset":{}}'
+    of_0_18 = {"type": "Document", "of_union": False, "json": text, "is_checked": True}
+    assert codec(Document).decode({"name": "ann"}, of_0_18) == {"name": "ann"}
 
 
 def test_a_typed_dict_behind_an_alias_may_ignore_extra_keys():
