@@ -2,7 +2,7 @@
 
 import json
 from dataclasses import dataclass
-from typing import Annotated, Any, NotRequired, ReadOnly, TypedDict
+from typing import Annotated, Any, Literal, NewType, NotRequired, ReadOnly, TypedDict
 
 import pydantic
 import pytest
@@ -109,6 +109,58 @@ def test_an_alias_of_text_or_bytes_is_refused_because_0_17_read_it_as_json(annot
 )
 def test_each_remedy_for_an_alias_of_text_works(annotation, value, expected):
     assert received_for(annotation, b'"a"', value=value) == expected
+
+
+UserId = NewType("UserId", str)
+Digest = NewType("Digest", bytes)
+Tagged = Annotated[str, pydantic.AfterValidator(lambda text: f"user-{text}")]
+
+
+@pytest.mark.parametrize(
+    "annotation",
+    [
+        UserId,
+        Digest,
+        Tagged | None,
+        pydantic.StrictBytes | None,
+        Annotated[UserId, "note"],
+        UserId | Tagged,
+        Message[UserId | None],
+    ],
+    ids=["NewType", "bytes", "optional", "StrictBytes", "both", "two members", "Message"],
+)
+def test_text_in_disguise_is_refused_because_0_18_read_it_as_json(annotation):
+    with pytest.raises(ConfigurationError, match=r"validate_json.* pass value=(str|bytes)$"):
+        received_for(annotation, b'"a"')
+
+
+@pytest.mark.parametrize(
+    ("annotation", "payload", "as_json", "base"),
+    [
+        (UserId, b'"a"', "a", str),
+        (Digest, b'"a"', b"a", bytes),
+        (Tagged | None, b'"a"', "user-a", str),  # validated once
+        (Tagged | None, b"null", None, str),
+    ],
+)
+def test_each_remedy_for_text_in_disguise_works(annotation, payload, as_json, base):
+    validate = pydantic.TypeAdapter(annotation).validate_json
+    assert received_for(annotation, payload, value=validate) == as_json
+    as_it_is = payload if base is bytes else payload.decode()
+    assert received_for(annotation, payload, value=base) == as_it_is
+
+
+@pytest.mark.parametrize(
+    ("annotation", "expected"),
+    [
+        (Annotated[str, "note"], '"a"'),
+        (Annotated[str | None, "note"], '"a"'),
+        (UserId | int, "a"),
+        (Literal["a"] | None, "a"),
+    ],
+)
+def test_other_types_with_text_are_read_as_before(annotation, expected):
+    assert received_for(annotation, b'"a"') == expected
 
 
 @pytest.mark.filterwarnings("ignore:.* `ReadOnly` qualifier")  # says Pydantic
