@@ -17,6 +17,7 @@ from tests.support.manual import BLOCK, ROOT
 
 PAGE = (ROOT / "docs/bulk-writes.md").read_text(encoding="utf-8")
 (RECIPE,) = (text for _, title, text in BLOCK.findall(PAGE) if title == "prices.py")
+(DIVISION,) = (text for _, title, text in BLOCK.findall(PAGE) if title == "divide.py")
 # The control: the recipe's first lines, and one write with plain PyMongo.
 PLAIN = (
     RECIPE.partition("app = ")[0].replace(
@@ -110,6 +111,12 @@ class Job:
         status, output, errors = self.attempt(*arguments)
         assert status == 0, errors
         return output.splitlines()
+
+    def divide(self, done):
+        """Run the manual's program that divides the ranges after the finished ones."""
+        script = self._script.with_name("divide.py")
+        script.write_text(DIVISION)
+        subprocess.run([sys.executable, script, "spring", str(done)], check=True)
 
     def kill_at(self, command, skip):
         """Run the job until the server has executed a command, whose reply it never gets."""

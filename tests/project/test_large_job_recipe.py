@@ -99,6 +99,37 @@ def test_with_a_new_plan_in_each_run_the_job_cannot_resume(job):
     assert "KeyReusedError" in errors
 
 
+@pytest.mark.slow
+def test_the_unfinished_part_is_divided_at_a_busy_range(job, monkeypatch):
+    job.stock(range(2100))
+
+    def progress_until_conflict():
+        _, output, errors = job.attempt()
+        assert "WriteConflict" in errors
+        return output.splitlines()[-1]
+
+    # An open transaction stands for a busy writer, whose conflicts would depend on the timing.
+    with job.products.database.client.start_session() as session, session.start_transaction():
+        job.products.update_one({"_id": 2090}, {"$inc": {"views": 1}}, session=session)
+        with monkeypatch.context() as impatient:
+            impatient.setenv("SAFERETRY_HANDLER_RETRY_MS", "3000")
+            assert progress_until_conflict() == "2 of 3 ranges done"
+            job.divide(2)
+            job.divide(2)
+            assert progress_until_conflict() == "6 of 7 ranges done"
+    assert job.run()[-1] == "7 of 7 ranges done"
+    assert job.prices() == {PRICE + RISE: 2100}
+
+
+@pytest.mark.extended
+def test_dividing_a_finished_range_by_mistake_repeats_nothing(job):
+    job.stock()
+    job.kill_at(*KILLS["a range's commit"])
+    job.divide(1)
+    assert "KeyReusedError" in job.attempt()[2]
+    assert job.prices() == {PRICE + RISE: 2000, PRICE: PRODUCTS - 2000}
+
+
 @pytest.mark.extended
 def test_a_name_is_used_once_and_for_ever(job):
     job.stock()
