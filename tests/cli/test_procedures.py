@@ -240,7 +240,7 @@ def test_restore_of_a_backup_that_was_taken_under_traffic(bank, shop):
         assert {delivered, bouncing} <= in_backup
         assert not {rejected, late} & in_backup
         assert "--partition 1 --from earliest" in on_call.run(RESTORE, "status", status=1)
-        assert "after-commit calls (send_mail)" in on_call.run(RESTORE, "seek")
+        assert "after-commit calls" in on_call.run(RESTORE, "seek")
         with on_call.worker(RESTORE) as worker:
             wait_until(worker, lambda: bank.has_settled(total - 1))
             assert "1 waiting" in on_call.run(RESTORE, "list")

@@ -1,4 +1,4 @@
-"""Before it asks, each command names the calls and messages that it sets off or holds back."""
+"""Before it asks, each command names the kinds of effect that it sets off or holds back."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from tests.consumer.dead_letters import write_letter_of_0_2
 
 __all__ = ["cli", "fail"]
 
-EFFECTS = "after-commit calls (charge, send_mail) and published messages"
+EFFECTS = "after-commit calls and published messages"
 
 
 @pytest.fixture
@@ -37,11 +37,25 @@ def test_a_rewind_asks_about_the_calls_that_go_out_again(shop, app, cli):
     rewind = declined(cli, app, "seek", shop.name, "--from", "earliest")
     assert f"Any {EFFECTS} of that work will go out again. They get new IDs" in rewind
     assert f"Reprocess them, and repeat their {EFFECTS}?" in rewind
+    assert "charge" not in rewind  # the handler calls nothing
+    assert "timers" not in rewind
     assert "even if you have redriven or discarded them" in rewind
     forward = declined(cli, app, "seek", shop.name, "--from", "latest")
     assert f"their {EFFECTS} never go out" in forward
     assert "again" not in forward
     assert shop.stored_offsets == {0: 2}
+
+
+def test_a_rewind_begins_with_the_test_for_a_safe_replay_and_names_the_timers(shop, app, cli):
+    app.timer(name="invoice")(lambda: None)
+    produce_singly(shop, range(2))
+    store_offset(shop, 1)
+    rewind = declined(cli, app, "seek", shop.name, "--from", "earliest")
+    assert rewind.index("A replay reads today's data") < rewind.index("will be reprocessed")
+    assert "`saferetry calls discard --scheduled`. That includes timers with `key=`" in rewind
+    forward = declined(cli, app, "seek", shop.name, "--from", "latest")
+    assert "replay" not in forward
+    assert "--scheduled" not in forward
 
 
 def test_a_script_is_told_too(shop, cli):
@@ -73,7 +87,7 @@ def test_redrive_and_discard_say_what_becomes_of_the_calls(shop, app, fail, cli)
     redrive = declined(cli, app, "dead-letters redrive")
     assert f"The app's workers will deliver any {EFFECTS}" in redrive
     assert "again" not in redrive
-    assert "will never go out, including after-commit calls (charge, send_mail)." in declined(
+    assert "will never go out, including any after-commit calls." in declined(
         cli, app, "dead-letters discard", "--all"
     )
     write_letter_of_0_2(shop, 1)
