@@ -6,6 +6,7 @@ import copy
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
+from unittest import mock
 
 import pymongo
 import pytest
@@ -504,6 +505,16 @@ async def test_another_librarys_patch_is_not_skipped(service, monkeypatch, caplo
     assert service.stored("tenant") == [7, 7, 7]
     held_writes.install_holding()  # as for a further partition
     assert caplog.text.count("does not hold the writes of Collection.insert_one") == 1
+
+
+async def test_a_spy_with_autospec_sees_each_write(service):
+    owner = type(service.db.c)
+    with mock.patch.object(owner, "insert_one", autospec=True, side_effect=owner.insert_one) as spy:
+        await consume(service, service.insert)
+    assert [call.args[1] for call in spy.call_args_list if call.args[0].name == "c"] == [
+        {"_id": offset} for offset in range(3)
+    ]
+    assert service.stored() == [0, 1, 2]
 
 
 def test_the_in_memory_client_stores_the_same():
