@@ -11,6 +11,7 @@ import pytest
 
 from saferetry import AsyncMongoClient
 from saferetry._consumer.processing.keys_in_flight import KeysInFlight
+from saferetry._consumer.processing.partition import Partition
 from tests.support import PATIENCE, eventually
 
 EXECUTION = "saferetry._consumer.processing.execution"
@@ -142,6 +143,13 @@ def test_key_that_has_a_record_makes_no_batch_wait(open_shop, monkeypatch, defin
     shop.consume(define_app(shop, lambda _: None))
     for partition, order in enumerate("ab"):
         shop.produce([json.dumps({"id": each}) for each in (order, "heartbeat")], partition)
+    process_batch = Partition._process_batch
+
+    def process_both_messages(self):
+        eventually(lambda: len(self.buffer) == 2)
+        process_batch(self)
+
+    monkeypatch.setattr(Partition, "_process_batch", process_both_messages)
     both = threading.Barrier(2, timeout=PATIENCE)
     shop.consume(define_app(shop, lambda _: both.wait()), workers=2)
     assert sorted(shop.effects) == ["a", "b", "heartbeat"]
