@@ -6,7 +6,7 @@ import pytest
 from pymongo import InsertOne, UpdateMany
 from pymongo.errors import AutoReconnect, OperationFailure, PyMongoError
 
-from saferetry._retry.guard import multi_write
+from saferetry._retry.guard import failure_index, multi_write
 from saferetry.errors import RetryRefusedError
 from tests.retry.loops import INCREMENT
 from tests.support import PATIENCE
@@ -52,10 +52,11 @@ async def test_prompt_retry_is_refused_however_long_it_waits(
     store, driven_clock, monkeypatch, write, options
 ):
     def outlast_the_minute():
-        driven_clock.advance(70)
-        assert not multi_write._recent_failures()  # which also forgets it, as any other write would
+        driven_clock.advance(85)
+        failure_index.drop_expired(multi_write._failures)  # as any other write would
+        assert not multi_write._failures
 
-    monkeypatch.setattr(multi_write, "_failures", set())  # without those of other tests
+    monkeypatch.setattr(multi_write, "_failures", {})  # without those of other tests
     orders = store.orders(**options)
     await lose_reply(store, lambda: write(orders))
     during_next_wait(orders, monkeypatch, outlast_the_minute)
