@@ -19,7 +19,7 @@ from benchmarks.backlog import (
     topic_handler,
 )
 from benchmarks.relay import mongodb_uris
-from benchmarks.workloads import SALE, UPSERT
+from benchmarks.workloads import NUMBERED_SALE, SALE, UPSERT
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster
 
@@ -44,17 +44,25 @@ VARIANTS = (
     BUFFERED_UPSERTS,
     BATCH_UPSERTS,
     plain_bulk_loop(UPSERT),
+    plain_loop(NUMBERED_SALE),
+    topic_handler(NUMBERED_SALE, SMALL_BACKLOG),
+    topic_handler(NUMBERED_SALE, 2 * SMALL_BACKLOG, buffer_writes=True),
+    topic_handler(NUMBERED_SALE, LARGE_BACKLOG, batch=True),
 )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.kafka", description=__doc__)
     add_options(parser)
+    parser.add_argument("--workload", default="", help="only those whose name begins with this")
     options = parser.parse_args()
+    variants = [each for each in VARIANTS if each.workload.name.startswith(options.workload)]
+    if not variants:
+        parser.error(f"no workload's name begins with {options.workload!r}")
     with (
         Broker(KraftCluster(1)) as broker,
         mongodb_uris(options.nodes) as uris,
-        closing(Comparison(VARIANTS, broker, uris, options.scale)) as comparison,
+        closing(Comparison(variants, broker, uris, options.scale)) as comparison,
     ):
         comparison.warm_up()
         for _ in range(options.rounds):

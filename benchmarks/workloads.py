@@ -73,6 +73,32 @@ def _expected_sales(numbers: range) -> dict[str, list[Document]]:
     return {**_expected_orders(numbers), "stock": stock}
 
 
+def _number_sale(database: Database, message: Message) -> None:
+    order = json.loads(message.value())
+    item = database.stock.find_one({"_id": order["item"]}) or {"sold": 0}
+    sold = item["sold"] + 1
+    database.stock.update_one({"_id": order["item"]}, {"$set": {"sold": sold}}, upsert=True)
+    database.orders.insert_one({**order, "serial": sold})
+
+
+def _number_sales(database: Database, messages: list[Message]) -> None:
+    orders = [json.loads(message.value()) for message in messages]
+    items = database.stock.find({"_id": {"$in": [order["item"] for order in orders]}})
+    sold = Counter({item["_id"]: item["sold"] for item in items})
+    for order in orders:
+        sold[order["item"]] += 1
+        order["serial"] = sold[order["item"]]
+    database.stock.bulk_write(
+        [UpdateOne({"_id": item}, {"$set": {"sold": n}}, upsert=True) for item, n in sold.items()]
+    )
+    database.orders.insert_many(orders)
+
+
+def _expected_serials(numbers: range) -> dict[str, list[Document]]:
+    orders = [{**_order(number), "serial": number // _ITEMS + 1} for number in numbers]
+    return {**_expected_sales(numbers), "orders": orders}
+
+
 def _upsert_order(database: Database, message: Message) -> None:
     order = json.loads(message.value())
     database.orders.replace_one({"_id": order["_id"]}, order, upsert=True)
@@ -108,5 +134,6 @@ def _expected_total(numbers: range) -> dict[str, list[Document]]:
 
 
 SALE = Workload("insert and $inc", _store_sale, _store_sales, _expected_sales)
+NUMBERED_SALE = Workload("read, update and insert", _number_sale, _number_sales, _expected_serials)
 UPSERT = Workload("one upsert", _upsert_order, _upsert_orders, _expected_orders)
 TOTAL = Workload("one shared total", _count_order, _count_orders, _expected_total)

@@ -223,6 +223,7 @@ async def test_a_handler_whose_reads_undo_the_gain_is_told_so(service, caplog, r
     warnings = [text for text in caplog.messages if "gains little from buffer_writes" in text]
     assert len(warnings) == (1 if read_every == 1 else 0)
     assert all("202 operations took 202 round trips. A read" in text for text in warnings)
+    assert all("#a-handler-that-reads" in text for text in warnings)
 
 
 async def test_a_handler_that_alternates_between_kinds_of_write_is_told_so(service, caplog):
