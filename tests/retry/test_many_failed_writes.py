@@ -63,6 +63,18 @@ async def test_time_that_is_near_only_another_failure_does_not_hide_the_repetiti
         await done(orders.bulk_write(writes[repeated]))
 
 
+@pytest.mark.parametrize(("offset", "repeated"), [(-100, 1), (150, 0)])
+async def test_failures_with_one_outline_are_told_apart(orders, monkeypatch, offset, repeated):
+    """Their serial numbers could be Unix times, so only the sifting sees a difference."""
+    started = time.time()
+    writes = [increments(1, at=started + offset, serial=4 * 10**9 + each) for each in range(2)]
+    for requests, now in zip(writes, (started, started + 50), strict=True):
+        monkeypatch.setattr("saferetry._base.clock.since_epoch", lambda now=now: now)
+        await fail(orders, requests)
+    with pytest.raises(RetryRefusedError):
+        await done(orders.bulk_write(writes[repeated]))
+
+
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning", "ignore:.*fork:UserWarning")
 def test_forked_process_is_refused_its_own_failure_and_an_inherited_one(mongod):
     def fail_after_insert(orders, owner):
