@@ -21,14 +21,18 @@ NAMES = {"Account": Account, "Currency": Currency, "Decimal": Decimal}
 class Release:
     """An app whose after-commit function or timer `work` has these parameters.
 
+    Their annotations may use `NAMES` and the further `names`.
+
     Attributes:
         received: the value of each parameter, for each time that the function has run.
     """
 
-    def __init__(self, client, parameters, kind="after_commit", *, is_async=False, app="shop"):
+    def __init__(
+        self, client, parameters, kind="after_commit", *, is_async=False, app="shop", names=None
+    ):
         self.app = App(app, client)
         self.received = []
-        names = {**NAMES, "received": self.received, "done": done}
+        names = {**NAMES, **(names or {}), "received": self.received, "done": done}
         define, wait = ("async def", "await ") if is_async else ("def", "")
         exec(
             f"{define} work({parameters}): received.append(locals())\n"
@@ -40,9 +44,9 @@ class Release:
         names["work"] = getattr(self.app, kind)(names["work"])
         self._start = "work.after(0, " if kind == "timer" else "work("
 
-    def store(self, arguments, key=1):
-        """Commit a call with these arguments, which are given as source text."""
-        call = eval(f"lambda: {self._start}{arguments})", self._names)  # noqa: S307 - as above
+    def store(self, arguments, key=1, **values):
+        """Commit a call with these arguments, which are given as source text over the values."""
+        call = eval(f"lambda: {self._start}{arguments})", self._names | values)  # noqa: S307 - the test's own text
         self._names["staged"] = [call]
         return self._handle(key)
 
