@@ -18,7 +18,8 @@ With `--failures`, the handler raises for some messages after it has written, an
 get exactly those that also fail by themselves. With `--resends`, the producer sends events again,
 to the same and to other partitions, and the topic's key must let each take effect once. A batch can
 then lose a key to a copy, so the deployment may repeat it. Before step 5, an operator also undoes
-the latest messages, and rewinds with `seek --forget-keys`, which is killed once.
+the latest messages, discards their waiting timers, and rewinds with `seek --forget-keys --undone`,
+which is killed once. Each timer must fire once.
 
 With `--topology sharded`, the effects, the offsets and the idempotency records are sharded, and
 step 4 kills each shard and a mongos. `--short` has one broker, and one fault of each other step.
@@ -96,6 +97,11 @@ def run_consumers(
             *([partial(repair_window, workload)] if isinstance(workload, Resending) else []),
             faults.suspend_consumer,
         ]
-        report = Harness(kafka, workload, Path(folder), stream.value_at).run(messages, schedule)
+        harness = Harness(kafka, workload, Path(folder), stream.value_at)
+        if isinstance(workload, Resending):
+            report = harness.run(messages, schedule, workload.has_no_timers)
+            report = replace(report, errors=[*report.errors, *workload.wrong_invoices()])
+        else:
+            report = harness.run(messages, schedule)
         errors = [*report.errors, *workload.wrong_blame()]
         return replace(report, errors=errors), rollout.report(Path(folder), stream)

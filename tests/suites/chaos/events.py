@@ -46,6 +46,11 @@ class Event(NamedTuple):
         return self.always_fails or self.fails_beside_others
 
     @property
+    def sets_timer(self) -> bool:
+        """Whether it sets a timer, if the topic has a key. Those events have late copies."""
+        return self.number % 5 == 0
+
+    @property
     def _phase(self) -> int:
         return self.number + _STAGGER * self.partition
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from itertools import pairwise
+from typing import Any
 
 from tests.suites.chaos.harness import Damage
 from tests.suites.chaos.rollout import Service
@@ -11,6 +12,10 @@ from tests.suites.chaos.rollout import Service
 
 class Resending(Service):
     """A `Workload` in which each event must take effect once, through any one of its messages."""
+
+    def __init__(self, *arguments: Any, **keywords: Any) -> None:
+        super().__init__(*arguments, **keywords)
+        self._database.create_collection("invoices")
 
     def progress(self) -> Counter[int]:
         # A duplicate has no effect that could be counted.
@@ -33,6 +38,23 @@ class Resending(Service):
             out_of_order=sum(earlier > later for earlier, later in pairwise(numbered)),
         )
 
+    def has_no_timers(self) -> bool:
+        """Return whether each timer has fired."""
+        return self._database.saferetry_outbox.find_one() is None
+
+    def wrong_invoices(self) -> list[str]:
+        """Describe each message whose timer has not fired once, or has fired without an effect."""
+        fired = Counter(
+            (each["partition"], each["offset"]) for each in self._database.invoices.find()
+        )
+        due = Counter(
+            each for each in self.positions_from(0) if self._stream.event_at(*each).sets_timer
+        )
+        return [
+            f"{fired[each]} timers have fired for partition and offset {each}, not {due[each]}"
+            for each in sorted((fired - due) + (due - fired))
+        ]
+
     def positions_from(self, start: int) -> set[tuple[int, int]]:
         """Return the partition and offset of each message that has taken effect, from an offset."""
         effects = self._database.effects.find({"offset": {"$gte": start}})
@@ -45,6 +67,7 @@ class Resending(Service):
             query = {"partition": partition, "offset": {"$in": offsets}}
             self._database.effects.delete_many(query)
             self._database.failures.delete_many(query)
+            self._database.invoices.delete_many(query)
             self._database.counters.update_one(
                 {"_id": partition}, {"$inc": {"count": -len(offsets)}}
             )

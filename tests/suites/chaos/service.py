@@ -2,7 +2,7 @@
 
 It numbers messages like `tests.consumer.worker`, and logs each run of its handler's body to a
 file, which no rollback undoes. Other files tell it when to be slow. `events` says which
-messages are copies, and for which the handler raises after it has written.
+messages are copies, for which the handler raises after it has written, and which set a timer.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ STOPPED_IN_FLIGHT = ".stopped-in-flight"  # it was still running when the stop b
 # All durations are in seconds.
 _SLOW_CALL = 1.0
 _BETWEEN_SLOW_CALLS = 0.1
+_INVOICE_DELAY = 15.0  # a repair finds timers that are waiting, and some that fall due meanwhile
 
 
 class _Delays:
@@ -104,10 +105,22 @@ def create_app() -> App:
     delays = _Delays(app, member)
     failures = _Failures(member.parent)
 
+    def invoice(partition: int, offset: int) -> None:
+        database: Any = app.client.get_default_database()
+        database.invoices.insert_one({"partition": partition, "offset": offset})
+
+    timer = app.timer(invoice) if stream.has_resends else None
+
+    def set_timers(positions: list[tuple[int, int]]) -> None:
+        for position in positions:
+            if timer is not None and stream.event_at(*position).sets_timer:
+                timer.after(_INVOICE_DELAY, *position)
+
     def apply_anyway(failure) -> None:
         (message,) = failure.arguments.values()
         database: Any = app.client.get_default_database()
         write_effects(database, [message])
+        set_timers([(message.partition(), message.offset())])
         database.failures.insert_one({"partition": message.partition(), "offset": message.offset()})
 
     options = dict(MODES[mode])
@@ -130,6 +143,7 @@ def create_app() -> App:
             write_unread(database, received, member.parent)
         else:
             write_effects(database, messages)
+        set_timers(positions)
         if stream.has_failures:
             failures.raise_for(events)
         delays.linger()

@@ -115,6 +115,20 @@ def test_a_resent_event_must_take_effect_through_one_of_its_messages(
     admin.drop_database(database)
 
 
+def test_a_timer_that_is_lost_doubled_or_left_from_an_undone_message_is_noticed(
+    mongod, admin, tmp_path
+):
+    workload = Resending("alone", {}, mongod.uri, admin, tmp_path, stream=Stream(has_resends=True))
+    database = admin.get_database(workload.name, write_concern=WriteConcern("majority"))
+    database.effects.insert_many({"partition": 0, "offset": offset} for offset in (0, 1, 5, 10))
+    database.invoices.insert_many({"partition": 0, "offset": offset} for offset in (0, 5, 5, 15))
+    assert workload.wrong_invoices() == [
+        f"{fired} timers have fired for partition and offset (0, {offset}), not {due}"
+        for offset, fired, due in [(5, 2, 1), (10, 0, 1), (15, 1, 0)]
+    ]
+    admin.drop_database(database)
+
+
 def test_wrong_blame_and_a_run_without_a_failure_in_a_batch_are_noticed(mongod, admin, tmp_path):
     workload = Service(
         "together", {}, mongod.uri, admin, tmp_path, stream=Stream(has_failures=True)
