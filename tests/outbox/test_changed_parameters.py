@@ -56,6 +56,7 @@ IN_PLACE = [
     ("order, cents", "7, cents=500", "order, **more", {"order": 7, "more": {"cents": 500}}),
     ("id, /, **more", "7, id=8", "id, /, *, n=0, **more", {"id": 7, "n": 0, "more": {"id": 8}}),
     ("", "", "note=''", {"note": ""}),
+    ("order: str", "'7'", "order: int", {"order": "7"}),  # a plain value keeps its type
 ]
 # The former parameters, the call's arguments, the present parameters, and the error's reason.
 UNMATCHED = [
