@@ -28,6 +28,7 @@ OVERFLOWS = {
     "oldest": (WRITE_CONFLICT, "-31800: Transaction has the oldest pinned transaction ID"),
     "overflown": (WRITE_CONFLICT, "-31800: Cache capacity has overflown"),
     "eviction": (WRITE_CONFLICT, "-31800: oldest pinned transaction ID rolled back for eviction"),
+    "initial": (WRITE_CONFLICT, "Rollback occurred while performing initial write to 'x'."),
     "unavailable": (TEMPORARILY_UNAVAILABLE, ""),
 }
 COMMIT = "commitTransaction"
