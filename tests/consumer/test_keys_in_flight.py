@@ -11,7 +11,6 @@ import pytest
 
 from saferetry import AsyncMongoClient
 from saferetry._consumer.processing.keys_in_flight import KeysInFlight
-from saferetry._consumer.processing.partition import Partition
 from tests.support import PATIENCE, eventually
 
 EXECUTION = "saferetry._consumer.processing.execution"
@@ -141,15 +140,9 @@ def test_key_that_has_a_record_makes_no_batch_wait(open_shop, monkeypatch, defin
     monkeypatch.setattr(f"{EXECUTION}.PATIENCE", 10 * PATIENCE)
     shop = open_with(open_shop, ["heartbeat"], ["heartbeat"])
     shop.consume(define_app(shop, lambda _: None))
+    beats = ["heartbeat"] * 10  # on both sides, because a partition's first batches are short
     for partition, order in enumerate("ab"):
-        shop.produce([json.dumps({"id": each}) for each in (order, "heartbeat")], partition)
-    process_batch = Partition._process_batch
-
-    def process_both_messages(self):
-        eventually(lambda: len(self.buffer) == 2)
-        process_batch(self)
-
-    monkeypatch.setattr(Partition, "_process_batch", process_both_messages)
+        shop.produce([json.dumps({"id": each}) for each in (*beats, order, *beats)], partition)
     both = threading.Barrier(2, timeout=PATIENCE)
     shop.consume(define_app(shop, lambda _: both.wait()), workers=2)
     assert sorted(shop.effects) == ["a", "b", "heartbeat"]
