@@ -123,11 +123,11 @@ def test_batches_that_outlast_the_wait_are_not_waited_for(driven_clock):
     assert waits_after_a_batch_of(0)
 
 
-def define_async(shop, before_write):
+def define_async(shop, before_write, **options):
     """Like `define`, with an async client."""
     app = shop.app(client=AsyncMongoClient)
 
-    @app.topic(shop.name, key="event.id", same=())
+    @app.topic(shop.name, key="event.id", same=(), **options)
     async def store(event: dict):
         await asyncio.to_thread(before_write, event["id"])
         await app.client[shop.db.name].effects.insert_one({"value": event["id"]})
@@ -139,12 +139,12 @@ def define_async(shop, before_write):
 def test_key_that_has_a_record_makes_no_batch_wait(open_shop, monkeypatch, define_app):
     monkeypatch.setattr(f"{EXECUTION}.PATIENCE", 10 * PATIENCE)
     shop = open_with(open_shop, ["heartbeat"], ["heartbeat"])
-    shop.consume(define_app(shop, lambda _: None))
-    beats = ["heartbeat"] * 10  # on both sides, because a partition's first batches are short
+    shop.consume(define_app(shop, lambda _: None, max_batch_size=100))
+    beats = ["heartbeat"] * 10  # on both sides, in case the fetches split them
     for partition, order in enumerate("ab"):
         shop.produce([json.dumps({"id": each}) for each in (*beats, order, *beats)], partition)
     both = threading.Barrier(2, timeout=PATIENCE)
-    shop.consume(define_app(shop, lambda _: both.wait()), workers=2)
+    shop.consume(define_app(shop, lambda _: both.wait(), max_batch_size=100), workers=2)
     assert sorted(shop.effects) == ["a", "b", "heartbeat"]
 
 
