@@ -9,6 +9,8 @@ from tests.compatibility import command_line, consumer_0_4
 # Their values are sentences, or depend on the time or the servers. Only their types are promised.
 _VARYING = {"advice", "change", "command", "found", "notes", "oldest", "summary", "time"}
 _IDENTIFYING = ("kind", "topic")  # of items in a list to which a release may add
+# Since 0.19, `calls list --scheduled` also shows the timers that are due or being retried.
+_GROWING = (".remedies", "calls list of scheduled timers.output")
 
 
 def commands(uri, kafka):
@@ -60,4 +62,4 @@ def differences(released, current, path=""):
 
 def _may_grow(items, path):
     is_identified = bool(items) and all(isinstance(item, dict) and item.keys() & _IDENTIFYING for item in items)
-    return is_identified or path.endswith(".remedies")
+    return is_identified or path.endswith(_GROWING)
