@@ -41,15 +41,18 @@ def lagging_cluster():
 
 @pytest.fixture(params=["replica set", "mongos"])
 def site(request, api, open_proxies):
-    """A new database. Through mongos, saferetry's collections are on the shard that never lags."""
+    """A new database. With "mongos", saferetry's collections are on the shard that never lags."""
     name = random_name("test")
     if request.param == "replica set":
         servers = request.getfixturevalue("replica_set")
         site = Site(api, servers, servers.uri, name, {})
     else:
         cluster = request.getfixturevalue("lagging_cluster")
-        login = cluster.create_database(name)
-        cluster.shard_collection(f"{name}.orders", key="_id")
+        if request.param == "mongos":
+            login = cluster.create_database(name)
+            cluster.shard_collection(f"{name}.orders", key="_id")
+        else:
+            login = cluster.create_database(name, primary_shard="b")
         proxy = open_proxies.enter_context(Proxy(cluster.routers[0].port))
         site = Site(api, cluster.shard_sets["b"], proxy.uri(), name, login, proxy)
     with site:

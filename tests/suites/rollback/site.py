@@ -16,6 +16,9 @@ from tests.support.driving import done
 
 on_replica_set = pytest.mark.parametrize("site", ["replica set"], indirect=True)
 through_mongos = pytest.mark.parametrize("site", ["mongos"], indirect=True)
+with_lagging_outbox = pytest.mark.parametrize(
+    "site", ["replica set", "mongos, lagging primary shard"], indirect=True
+)
 
 # The `_id` of an order that lags. Through mongos, those below 100 do not.
 LAGGING = 200
