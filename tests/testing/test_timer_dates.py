@@ -1,14 +1,16 @@
 """Timers for a point in time, and how `drain` lets time pass for them."""
 
+import asyncio
 import datetime as dt
 import time
 from zoneinfo import ZoneInfo
 
 import pytest
 
+from saferetry import App
 from saferetry._base import clock
 from saferetry.errors import ConfigurationError, PostponeCall
-from saferetry.testing import drain
+from saferetry.testing import AsyncMockClient, drain
 from tests.outbox.running import committing
 from tests.support.driving import done
 from tests.testing.timers import counts, timer
@@ -141,6 +143,30 @@ async def test_one_tests_advance_does_not_hasten_the_next_ones_timers(shop):
     await commit(renew.at, start, "s-7", start.isoformat())
     await done(drain(shop.app, advance=1))
     assert fired == []
+
+
+@pytest.mark.parametrize("second_error", [None, PostponeCall(60)], ids=["done", "postponed"])
+async def test_two_drains_run_the_same_call_at_once_as_two_workers_can(second_error):
+    app = App("shop", AsyncMockClient(), database="shop")
+    both_run, first_has_ended = asyncio.Barrier(2), asyncio.Event()
+
+    @app.after_commit
+    async def charge():
+        if await both_run.wait():
+            await first_has_ended.wait()
+            if second_error:
+                raise second_error
+
+    @app.once(key="order")
+    async def place(order):
+        await charge()
+
+    await place("a")
+    drains = [asyncio.ensure_future(drain(app)) for _ in range(2)]
+    await asyncio.wait(drains, return_when=asyncio.FIRST_COMPLETED)
+    first_has_ended.set()
+    outcomes = await asyncio.gather(*drains, return_exceptions=True)
+    assert outcomes in ([[], second_error or []], [second_error or [], []])
 
 
 async def test_drain_stores_no_field_of_its_own(shop):

@@ -74,10 +74,11 @@ class Timeline:
             _refuse_endless_chain(call, moment.streak)
         with simulated_time.set(partial(self._schedule, moment)):
             yield
-        del self._moments[call["_id"]]
+        self._moments.pop(call["_id"], None)  # a concurrent drain may have run it too
 
     def postpone(self, call: Document, milliseconds: int) -> None:
         """Let a call that has failed run later."""
+        self.note(call)
         self._moments[call["_id"]] = _Moment(self._moments[call["_id"]].time + milliseconds)
 
     def _schedule(self, now: _Moment, documents: Sequence[dict[str, Any]]) -> None:
