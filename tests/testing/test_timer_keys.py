@@ -3,6 +3,7 @@
 import contextlib
 import datetime as dt
 import uuid
+from contextvars import ContextVar
 from dataclasses import dataclass
 
 import pytest
@@ -274,6 +275,8 @@ def test_a_key_that_does_not_fit_the_function_is_refused(key):
         ("order", ("order",), True),
         ("order", "order.id", True),
         ("order", lambda order: f"order/{order}", True),
+        (lambda order: order, lambda order: f"order/{order}", True),
+        (lambda order: order, lambda order: order.lower(), False),
         ("order", lambda order: order, False),
         (lambda order: order, "order", False),
         ("order", None, False),
@@ -285,6 +288,8 @@ def test_a_key_that_does_not_fit_the_function_is_refused(key):
         "tuple",
         "unusable",
         "differs",
+        "other-function",
+        "equal-function",
         "same",
         "same-path",
         "removed",
@@ -307,8 +312,19 @@ async def test_a_timer_that_no_cancellation_could_find_is_parked(shop, former, p
 
 
 async def test_an_unchanged_key_function_is_not_applied_to_a_stored_timer(shop):
-    fired, tenants = [], ["only in the handler"]
-    remind = reminding(shop, fired, key=lambda order: (tenants.pop(), order))
-    await committing(shop)(remind.after, 0, "a")
+    fired, tenant = [], ContextVar("tenant")
+    remind = reminding(shop, fired, key=lambda order: (tenant.get(), order))
+    with tenant.set("only in the handler"):
+        await committing(shop)(remind.after, 0, "a")
+
+    def key_of(order):
+        """The same function in the next release."""
+        return (
+            tenant.get(),
+            order,
+        )
+
+    shop.app = App(shop.app.name, shop.client, database=shop.db.name)
+    reminding(shop, fired, key=key_of)
     await done(drain(shop.app, advance=0))
     assert fired == ["a"]

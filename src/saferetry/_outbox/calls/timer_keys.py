@@ -6,6 +6,7 @@ from saferetry._driver.types import AnyClient, Document
 from saferetry._error_details import free_of_data
 from saferetry._identity.keys import Key, KeyRule, paths_of
 from saferetry._outbox.calls.arguments import ArgumentCodec
+from saferetry._outbox.calls.key_digest import digest_of
 from saferetry._outbox.slots import slot_for
 from saferetry.errors import ParkCall
 
@@ -34,7 +35,7 @@ class TimerKeys:
         self._rule = KeyRule(key, arguments.signature, name)
         self._arguments = arguments
         self._name = name
-        self._paths = key if isinstance(key, str) else list(paths_of(key))
+        self._keyed_by = _description_of(key)
 
     def fields_of(self, args: Sequence[object], kwargs: Mapping[str, object]) -> Document:
         """Return the fields that store the key of a timer with these arguments.
@@ -43,7 +44,7 @@ class TimerKeys:
             TypeError: the key is empty or has an unsupported type.
             ValueError: it is too long.
         """
-        return {"slot": self._slot_of(args, kwargs), "paths": self._paths}
+        return {"slot": self._slot_of(args, kwargs), "keyed_by": self._keyed_by}
 
     def cancellation_of(self, value: object, caller: str) -> Document:
         """Return the item that removes the timer with this key. It raises as `fields_of` does."""
@@ -62,7 +63,7 @@ class TimerKeys:
             ParkCall: it was set before `key=` was added or changed.
             StoredValueError: its arguments do not fit the function.
         """
-        if timer.get("paths") == self._paths:
+        if timer.get("keyed_by") == self._keyed_by:
             return
         if "slot" not in timer or not self._has_same_key(timer, client):
             raise free_of_data(ParkCall(_HAS_OTHER_KEY))
@@ -87,3 +88,10 @@ class TimerKeys:
                 f"{_MAX_LENGTH:,}: use an ID or a SHA-256"
             )
         return slot_for(key, self._name)
+
+
+def _description_of(key: Key) -> str | list[str] | Document:
+    """Return the stored form of the option, which differs if the option was changed."""
+    if callable(key):
+        return {"digest": digest_of(key)}
+    return key if isinstance(key, str) else list(paths_of(key))
