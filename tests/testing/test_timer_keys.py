@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 
 import pytest
+from bson import Binary
 
 from saferetry import App
 from saferetry.errors import ConfigurationError, ParkCall, TransactionUsageError
@@ -328,3 +329,20 @@ async def test_an_unchanged_key_function_is_not_applied_to_a_stored_timer(shop):
     reminding(shop, fired, key=key_of)
     await done(drain(shop.app, advance=0))
     assert fired == ["a"]
+
+
+@pytest.mark.parametrize("key", ["order", ("order", "text")], ids=["path", "tuple"])
+async def test_a_uuid_is_the_same_key_as_the_binary_that_pymongo_reads(shop, key):
+    fired, stored = [], Binary.from_uuid(ID)
+
+    @timer(shop, key=key)
+    async def remind(order, text="a"):
+        fired.append(order)
+        await done(remind.after(10, order))
+
+    commit = committing(shop)
+    await commit(remind.after, 10, stored)
+    await done(drain(shop.app, advance=10))
+    await commit(remind.cancel, stored if key == "order" else (stored, "a"))
+    await done(drain(shop.app, advance=10))
+    assert fired == [ID]

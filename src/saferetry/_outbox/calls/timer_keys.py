@@ -1,6 +1,9 @@
 """The option `key=` of a timer: finds the slot for its arguments, or for a key's value."""
 
 from collections.abc import Mapping, Sequence
+from typing import override
+
+from bson.binary import UUID_SUBTYPE, Binary
 
 from saferetry._driver.types import AnyClient, Document
 from saferetry._error_details import free_of_data
@@ -19,6 +22,20 @@ _HAS_OTHER_KEY = (
 )
 
 
+class _TimerKeyRule(KeyRule):
+    """Gives a UUID one key, whether or not it is a `Binary`.
+
+    By default, PyMongo reads a UUID as a `Binary`, but a timer's function gets a `UUID` for it. One
+    that sets itself again would change its key. The keys of handlers are stored, and cannot change.
+    """
+
+    @override
+    def _as_text(self, value: object) -> str:
+        if isinstance(value, Binary) and value.subtype == UUID_SUBTYPE:
+            value = value.as_uuid()
+        return super()._as_text(value)
+
+
 class TimerKeys:
     """The keys of one function's timers. Thread-safe.
 
@@ -32,7 +49,7 @@ class TimerKeys:
     """
 
     def __init__(self, key: Key, arguments: ArgumentCodec, name: str) -> None:
-        self._rule = KeyRule(key, arguments.signature, name)
+        self._rule = _TimerKeyRule(key, arguments.signature, name)
         self._arguments = arguments
         self._name = name
         self._keyed_by = _description_of(key)
