@@ -19,7 +19,8 @@ control calls `Producer.produce` in its handler, and must do damage. A worker th
 fails the run, which prints its Python stacks, and its native ones if gdb or lldb is installed.
 
 Every tenth message also has a webhook, which may be parked or postponed; see `outbox_calls.py`.
-It sets a timer too, which sets further ones; see `outbox_timers.py`.
+It sets a timer too, which sets further ones; see `outbox_timers.py`. Every fifth message moves or
+cancels a timer with a key; see `outbox_timer_keys.py`.
 
 The run also fails if a partition stands still for 55 seconds, which a MongoDB that is starved of
 CPU can cause. The report then counts what still waits in Kafka or in the outbox as missing. With
@@ -40,7 +41,7 @@ from typing import Any
 
 from pymongo import MongoClient
 
-from tests.suites.chaos import faults, outbox_faults, outbox_timers
+from tests.suites.chaos import faults, outbox_faults, outbox_timers, timer_history
 from tests.suites.chaos.chain import Chain
 from tests.suites.chaos.forwarding import Forwarding
 from tests.suites.chaos.harness import CONSUMERS, Damage, Fault, Harness, Report
@@ -121,6 +122,13 @@ def _broker_faults(cluster: KraftCluster) -> list[Fault]:
     ]
 
 
+def _errors_of_keyed_timers(history: timer_history.History) -> list[str]:
+    entries = history.read()
+    counts = timer_history.tally(entries)
+    print(f"timers with a key: {timer_history.describe(counts)}", flush=True)
+    return timer_history.errors(entries, history.stored_timers()) + timer_history.omissions(counts)
+
+
 @contextmanager
 def outbox_servers(
     topology: str, brokers: int = 1, *, is_short: bool = False, kind: type[Forwarding] = Forwarding
@@ -143,6 +151,7 @@ def outbox_servers(
             workload = new_workload(mode, settings, Path(folder))
             database, webhooks = workload.database, Webhooks()
             outbox_timers.enable(Path(folder))
+            history = timer_history.History(database)
             with workload.watching_output(kafka), webhooks.served(Path(folder)):
                 harness = Harness(kafka, workload, Path(folder))
                 report = harness.run(messages, schedule, partial(has_no_waiting_call, database))
@@ -152,6 +161,7 @@ def outbox_servers(
                 firings = list(database.firings.find())
                 report.errors.extend(outbox_timers.errors(database.effects.find(), firings))
                 print(f"{webhooks}\ntimers: {len(firings)} have fired", flush=True)
+                report.errors.extend(_errors_of_keyed_timers(history))
                 return report, workload.verify(harness.traffic.produced, "read_uncommitted")
 
     with Broker(cluster) as kafka, _TOPOLOGIES[topology](kind) as (new_workload, mongodb_faults):

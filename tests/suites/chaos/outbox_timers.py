@@ -12,6 +12,7 @@ from typing import Any
 from pymongo.database import Database
 
 from saferetry import App
+from tests.suites.chaos.outbox_timer_keys import add_keyed_timers
 
 _FLAG_FILE = "has-timers"
 _INTERVAL = 10  # messages of a partition
@@ -41,11 +42,14 @@ def add_timers(app: App, database: Database[Any], folder: Path) -> Callable[[Doc
     def set_link(effect: str, link: int) -> None:
         fire.after(_DELAYS[link], effect, link, time.time() + _DELAYS[link])
 
-    def begin_chain(effect: Document) -> None:
+    change_keyed_timer = add_keyed_timers(app, database)
+
+    def set_timers(effect: Document) -> None:
         if _has_chain(effect):
             set_link(effect["_id"], 0)
+        change_keyed_timer(effect)
 
-    return begin_chain
+    return set_timers
 
 
 def errors(effects: Iterable[Document], firings: Sequence[Document]) -> list[str]:
