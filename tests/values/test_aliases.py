@@ -3,14 +3,15 @@
 from dataclasses import dataclass
 from decimal import Decimal
 from enum import StrEnum
-from typing import TypedDict
+from typing import TypeAliasType, TypedDict
+from uuid import UUID
 
 import pytest
 from bson import ObjectId
 from pydantic import BaseModel, with_config
 
 from saferetry import App
-from saferetry.errors import ConfigurationError
+from saferetry.errors import ConfigurationError, StoredValueError
 from saferetry.testing import MockClient, drain
 from tests.support.driving import done
 from tests.values.storing import codec, read_back, stored
@@ -124,8 +125,13 @@ def test_a_member_that_bson_takes_for_another_keeps_its_class():
     assert read_back(State.PAID, stored_as=Status) is State.PAID
 
 
-def test_an_alias_of_plain_data_is_stored_only_once():
-    assert stored(Document, {"name": "ann"}).typed is None
+@pytest.mark.parametrize("name", ["return", "value"])
+def test_a_value_follows_an_edit_of_its_alias_or_is_refused(name):
+    text = "00000000-0000-0000-0000-000000000007"
+    before, as_uuid, as_int = (TypeAliasType("OrderId", each) for each in (str, UUID, int))
+    assert read_back(text, stored_as=before, read_as=as_uuid, name=name) == UUID(text)
+    with pytest.raises(StoredValueError):
+        read_back(text, stored_as=before, read_as=as_int, name=name)
 
 
 def test_the_exact_form_that_0_18_stored_for_an_alias_of_plain_data_is_read():
