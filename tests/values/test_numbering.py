@@ -104,3 +104,24 @@ def test_so_is_one_within_another_value(rebuild, annotate, wrap):
 def test_a_value_that_keeps_its_meaning_is_rebuilt(rebuild, value, present, arguments):
     rebuilt = rebuild(type(value), value, present)
     assert (type(rebuilt), rebuilt) == (present, present(*arguments))
+
+
+@both_uses
+@pytest.mark.parametrize(
+    ("former", "present"),
+    [
+        # One enum gains a member at its end, beside a namesake that begins at 0.
+        (["EUR JPY", {"EUR": 0, "JPY": 1}], ["EUR JPY USD", {"EUR": 0, "JPY": 1}]),
+        # A new field has a namesake's member as its default.
+        (["EUR JPY"], ["EUR JPY", "USD JPY EUR"]),
+        (["EUR JPY"], ["EUR JPY USD", {"EUR": 0, "JPY": 1}]),
+    ],
+)
+def test_an_enum_is_not_held_to_the_order_of_another_with_its_name(rebuild, former, present):
+    def holder(enums):
+        defaults = [currency(names)(1) for names in enums]
+        fields = {f"field_{at}": (type(each), each) for at, each in enumerate(defaults)}
+        return create_model("Holder", **fields)
+
+    old, new = holder(former), holder(present)
+    assert rebuild(old, old(), new) == new()
