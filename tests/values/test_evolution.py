@@ -4,6 +4,8 @@ import datetime as dt
 import itertools
 import time
 from dataclasses import dataclass
+from decimal import Decimal
+from typing import TypedDict
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -15,6 +17,7 @@ from saferetry.errors import ConfigurationError, KeyReusedError, StoredValueErro
 from saferetry.testing import MockClient
 from tests.support.driving import done
 from tests.support.service import sync_only
+from tests.values.storing import read_back
 
 
 def handler(client, annotation, result=None):
@@ -183,6 +186,27 @@ def test_plain_result_that_fits_several_new_types_keeps_its_own_or_is_refused():
     assert repeat_as(Before | dict, dict, {"amount": 1}) == {"amount": 1}
     with pytest.raises(StoredValueError, match="several of the declared types"):
         repeat_as(Before | Required, dict, {"amount": 1})
+
+
+class Line(TypedDict):
+    price: Decimal
+
+
+class Invoice(TypedDict):
+    lines: list[Line]
+
+
+@pytest.mark.parametrize("name", ["return", "value"])
+def test_plain_dict_keeps_the_keys_that_its_new_typed_dict_lacks(name):
+    invoice = {"_id": 7, "lines": [{"price": "1.50", "note": "gift"}]}
+    rebuilt = read_back(invoice, stored_as=dict, read_as=Invoice, name=name)
+    assert rebuilt == {"_id": 7, "lines": [{"price": Decimal("1.50"), "note": "gift"}]}
+
+
+def test_plain_argument_becomes_a_model_that_needs_only_some_of_its_keys():
+    data = {"_id": 7, "amount": 1, "note": "gift"}
+    rebuilt = read_back(data, stored_as=dict, read_as=Before, name="value")
+    assert rebuilt == Before(amount=1, note="gift")
 
 
 @pytest.mark.parametrize("text", ["", '{"data": '])
