@@ -6,11 +6,12 @@ import time
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import TypedDict
+from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
 from dateutil import tz
-from pydantic import AliasChoices, BaseModel, Field, PrivateAttr, model_validator
+from pydantic import AliasChoices, BaseModel, Field, PrivateAttr, create_model, model_validator
 
 from saferetry import App
 from saferetry.errors import ConfigurationError, KeyReusedError, StoredValueError
@@ -81,6 +82,29 @@ def test_renamed_field_gets_the_stored_value(model):
 def test_default_never_replaces_a_stored_value(model, before, result):
     with pytest.raises(StoredValueError, match="'cents' would get its default"):
         repeat_as(model, before, result)
+
+
+@pytest.mark.parametrize("name", ["return", "value"])
+def test_renamed_field_keeps_the_value_that_its_factory_has_generated(name):
+    class Receipt(BaseModel):
+        id: UUID = Field(default_factory=uuid4)
+
+    class RenamedReceipt(BaseModel):
+        receipt_id: UUID = Field(default_factory=uuid4, validation_alias="id")
+
+    receipt = Receipt()
+    rebuilt = read_back(receipt, stored_as=Receipt, read_as=RenamedReceipt, name=name)
+    assert rebuilt.receipt_id == receipt.id
+
+
+def test_replaced_default_does_not_make_a_field_take_the_one_that_has_its_alias_as_a_name():
+    class Customer(BaseModel):
+        id: int = Field(alias="_id")
+        external_id: int = Field(alias="id")
+
+    former = create_model("Customer", __base__=Customer, note=(str, ""))
+    present = create_model("Customer", __base__=Customer, tier=(int, 0))
+    assert repeat_as(present, former, former(_id=1, id=2)) == present(_id=1, id=2)
 
 
 def test_field_may_be_added_or_removed():
