@@ -3,9 +3,11 @@
 import datetime as dt
 import random
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import dataclass
 
 import pytest
 from bson import ObjectId
@@ -190,6 +192,36 @@ def test_failures_are_refused_on_a_host_whose_clock_is_far_off(db, monkeypatch):
     now += 1
     with pytest.raises(RetryRefusedError):
         write(1)
+
+
+def test_a_thread_whose_hash_changes_is_refused_until_it_resets(db):
+    errors = []
+
+    @dataclass(unsafe_hash=True)
+    class Loader(threading.Thread):
+        attempts: int = 0
+
+        def __post_init__(self):
+            super().__init__()
+
+        def load(self):
+            self.attempts += 1
+            try:
+                db.a.bulk_write([*writes_for(1), REJECTED])
+            except (BulkWriteError, RetryRefusedError) as exc:
+                errors.append(type(exc))
+
+        def run(self):
+            self.load()
+            self.load()
+            db.a.update_many({"_id": 0}, {"$set": {"n": 0}})
+            self.load()
+
+    prepare(db.a)
+    loader = Loader()
+    loader.start()
+    loader.join()
+    assert errors == [BulkWriteError, RetryRefusedError, BulkWriteError]
 
 
 def test_expired_failures_are_forgotten(db, driven_clock):

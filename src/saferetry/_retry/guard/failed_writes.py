@@ -120,7 +120,7 @@ def _recent(failures: FailedWrites, keys: list[_Key]) -> list[FailedWrite]:
 
 
 def _shape_key(namespaces: set[Namespace], writes: Sequence[WriteOperation]) -> _Key:
-    return "shape", threading.current_thread(), frozenset(namespaces), len(writes)
+    return "shape", _thread_key(), frozenset(namespaces), len(writes)
 
 
 def _collection_key(scope: Namespace) -> _Key:
@@ -128,4 +128,9 @@ def _collection_key(scope: Namespace) -> _Key:
 
 
 def _reset_key(field: Field) -> _Key:
-    return "reset", threading.current_thread(), field
+    return "reset", _thread_key(), field
+
+
+def _thread_key() -> int:
+    """Identify the current thread without its hash, which a subclass may derive from its state."""
+    return id(threading.current_thread())  # a failure's `Caller` keeps that object alive
