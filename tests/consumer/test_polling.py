@@ -2,12 +2,14 @@
 
 import logging
 import time
+from unittest.mock import Mock
 
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from saferetry._consumer.polling.consumer import poll_many
-from saferetry._consumer.polling.fetcher import assign_paused
+from saferetry._consumer.polling.fetcher import assign_paused, wake_fetching_threads
+from saferetry._kafka.config import KafkaConfig
 from tests.support import eventually
 from tests.support.shop import consumer_settings
 
@@ -65,3 +67,20 @@ def test_a_start_at_offset_zero_wakes_the_fetching_thread(shop, caplog):
         )
     since_resuming = caplog.text.partition(f"Resuming {shop.name} [0]")[2]
     assert "Wake-up" in since_resuming.partition(f"Pause {shop.name} [0]")[0]
+
+
+@pytest.mark.parametrize(
+    ("login", "wakes"),
+    [
+        ({"security.protocol": "SASL_SSL"}, False),
+        ({"security.protocol": "sasl_plaintext", "sasl.mechanism": "GSSAPI"}, False),
+        ({"security.protocol": "SASL_SSL", "sasl.mechanism": "PLAIN"}, True),
+        ({"security.protocol": "SASL_SSL", "sasl.mechanisms": "SCRAM-SHA-512"}, True),
+        ({"security.protocol": "SSL"}, True),
+    ],
+)
+def test_waking_does_not_wait_for_a_login_with_kerberos(login, wakes):
+    """The wheels of confluent-kafka for Linux lack Kerberos, so this needs a stand-in."""
+    consumer = Mock(spec=["set_sasl_credentials"])
+    wake_fetching_threads(consumer, KafkaConfig("shop", login))
+    assert consumer.set_sasl_credentials.called == wakes
