@@ -89,7 +89,10 @@ def _number_sales(database: Database, messages: list[Message]) -> None:
         sold[order["item"]] += 1
         order["serial"] = sold[order["item"]]
     database.stock.bulk_write(
-        [UpdateOne({"_id": item}, {"$set": {"sold": n}}, upsert=True) for item, n in sold.items()]
+        [
+            UpdateOne({"_id": order["item"]}, {"$set": {"sold": order["serial"]}}, upsert=True)
+            for order in orders
+        ]
     )
     database.orders.insert_many(orders)
 

@@ -133,6 +133,17 @@ def test_without_current_copies_updates_are_lost(compare):
     assert of_lists["accounts"] != of_single_messages["accounts"]
 
 
+def test_an_operator_that_a_user_adds_counts_for_each_message(mongod, admin, database_name):
+    counting = RECIPE.replace('change = {"$set"', 'change = {"$inc": {"withdrawals": 1}, "$set"')
+    bank = Bank(mongod, admin[database_name], counting)
+    outcome = bank.outcome_of(bank.names["app"], [{"account": "ann", "cents": 1}] * MESSAGES)
+    assert outcome["accounts"][0] == {
+        "_id": "ann",
+        "cents": 900 - MESSAGES,
+        "withdrawals": MESSAGES,
+    }
+
+
 def test_a_backlog_takes_a_few_commands_for_hundreds_of_messages(mongod, admin, database_name):
     bank = Bank(mongod, admin[database_name], RECIPE)
     messages = [{"account": ACCOUNTS[number % 3], "cents": 1} for number in range(3_000)]
