@@ -57,7 +57,8 @@ def test_the_coordinator_is_not_looked_up_on_the_bootstrap_connection(
     publisher, caplog, monkeypatch
 ):
     """librdkafka closes that connection, and repeats a lost lookup only after half a second."""
-    debugging = {"debug": "protocol", "logger": logging.getLogger("librdkafka"), "log_level": 7}
+    logger = logging.getLogger("librdkafka")
+    debugging = {"debug": "protocol,metadata", "logger": logger, "log_level": 7}
     publisher.publish("a")
     monkeypatch.setattr("saferetry._outbox.relay.producer._CONNECT_TIMEOUT", TIMEOUT)
     with caplog.at_level(logging.DEBUG, "librdkafka"), publisher.relay(**debugging):
@@ -65,6 +66,9 @@ def test_the_coordinator_is_not_looked_up_on_the_bootstrap_connection(
     lookups = [text for text in caplog.messages if re.search("producer.*Sent FindCoord", text)]
     assert lookups
     assert not [text for text in lookups if "bootstrap" in text]
+    # A lookup often misses that connection by luck. Only two earlier requests make it certain.
+    earlier = caplog.text.partition(lookups[0])[0]
+    assert len(re.findall("producer.*Request metadata.*application requested", earlier)) >= 2
 
 
 def test_a_message_arrives_unchanged_with_its_id(shop, publisher):
