@@ -7,11 +7,9 @@ import runpy
 import sys
 import textwrap
 import types
-from contextlib import suppress
+from contextvars import Context
 
 import pytest
-from pymongo import UpdateOne
-from pymongo.errors import PyMongoError
 
 from saferetry import App, MongoClient
 from saferetry.testing import MockClient, feed_async
@@ -121,86 +119,19 @@ async def test_a_module_that_does_not_write_costs_no_command(service, new_module
     assert [each["insert"] for each in service.log.commands("insert")].count("c") == 1
 
 
-UPSERT = "{'_id': 'invoice'}, {'$setOnInsert': {'n': 1000}}, upsert=True"
-SEEDS = {
-    "update_one": SEED,
-    "replace_one": "db.counters.replace_one({'_id': 1}, {'_id': 1, 'n': 1000}, upsert=True)",
-    "find_one_and_update": f"db.counters.find_one_and_update({UPSERT})",
-    "bulk_write": f"db.counters.bulk_write([UpdateOne({UPSERT})])",
-    "insert_one": "with suppress(PyMongoError): db.counters.insert_one({'_id': 'invoice'})",
-    "insert_many": "with suppress(PyMongoError): db.counters.insert_many([{'_id': 'invoice'}])",
-    "delete_many": "db.counters.delete_many({'_id': 'obsolete'})",
-    "create_index": "db.counters.create_index('n')",
-    "migration": "db.counters.update_many({'n': None}, {'$set': {'n': 0}})",
-}
-SEED_NAMES = {"UpdateOne": UpdateOne, "PyMongoError": PyMongoError, "suppress": suppress}
+async def test_a_handler_sees_a_seed_that_another_worker_has_just_made(service, counters):
+    service.plain_db.create_collection("counters")
+    other_worker = Context()
 
-
-async def sends_around_import(service, name):
-    """Import a module after a handler's first write, and return how often that write was sent."""
-
-    @service.once(name=name)
-    async def handle(key):
+    @service.once()
+    async def invoice(key):
         await service.insert(key)
-        importlib.import_module(name)
+        other_worker.run(service.plain_db.counters.insert_one, {"_id": "invoice", "n": 1000})
+        importlib.import_module(counters)  # whose seed now changes nothing
+        await done(service.db.counters.update_one({"_id": "invoice"}, {"$inc": {"n": 1}}))
 
-    service.log.clear()
-    await done(handle(name))
-    return [each["insert"] for each in service.log.commands("insert")].count("c")
-
-
-@pytest.mark.parametrize("seed", SEEDS.values(), ids=SEEDS)
-async def test_a_seed_causes_a_replay_only_if_it_changes_data(service, new_module, sync_db, seed):
-    service.plain_db.counters.insert_one({"_id": "obsolete"})
-    first, repeat = (new_module(seed, db=sync_db, **SEED_NAMES) for _ in range(2))
-    assert await sends_around_import(service, first) == 2
-    assert await sends_around_import(service, repeat) == 1
-
-
-@pytest.mark.parametrize(
-    ("source", "sends"),
-    [
-        (SEED, 1),
-        ("db.client.admin.command('ping')", 1),
-        (f"db.counters.update_one({{}}, {{'$inc': {{'n': 1}}}})\n{SEED}", 2),
-        ("db.counters.find_one_and_update({}, {'$inc': {'n': 1}})", 2),
-        ("db.counters.find_one_and_delete({})", 2),
-        ("db.command('update', 'counters', updates=[{'q': {}, 'u': {'n': 1}}])", 2),
-        ("with suppress(PyMongoError): db.counters.update_many({}, {'$inc': {'n': 1}})", 2),
-        ("db.counters.aggregate([{'$out': 'copy'}])", 2),
-    ],
-    ids=["seed", "ping", "then_seed", "modify", "remove", "command", "halfway", "out"],
-)
-async def test_a_plain_clients_replies_decide_too(service, new_module, source, sends):
-    service.plain_db.counters.insert_many([{"_id": "invoice", "n": 1}, {"_id": "z", "n": "text"}])
-    name = new_module(source, db=service.plain_db, **SEED_NAMES)
-    assert await sends_around_import(service, name) == sends
-
-
-@sync_only
-async def test_a_seed_whose_reply_was_lost_counts_as_a_change(service, new_module):
-    service.plain_db.counters.insert_one({"_id": "invoice"})
-    source = "with suppress(PyMongoError): db.counters.update_many({}, {'$set': {'n': 1}})"
-    name = new_module(source, db=service.db, **SEED_NAMES)
-    service.proxy.arm(command="update")
-    assert await sends_around_import(service, name) == 2
-    assert service.stored("n", "counters") == [1]
-
-
-async def test_a_clients_bulk_write_is_judged_by_its_reply(service, new_module, sync_db):
-    if await service.lacks_client_bulk_write():
-        return
-    seed = f"db.client.bulk_write([UpdateOne({UPSERT}, namespace=db.counters.full_name)])"
-    first, repeat = (new_module(seed, db=sync_db, **SEED_NAMES) for _ in range(2))
-    assert await sends_around_import(service, first) == 2
-    assert await sends_around_import(service, repeat) == 1
-
-
-@pytest.mark.usefixtures("replay_disabled")
-async def test_a_repeated_seed_does_not_rerun_a_handler_too_large_to_replay(service, counters):
-    service.plain_db.counters.insert_one({"_id": "invoice", "n": 1000})
-    assert await sends_around_import(service, counters) == 1
-    assert service.runs == 1
+    await done(invoice("k"))
+    assert (service.runs, service.stored("n", "counters")) == (1, [1001])
 
 
 @pytest.mark.slow
