@@ -69,7 +69,8 @@ async def cancel_in_flight(service, statement, *, is_first=True):
     has_ended.set()
     assert task.cancelled(), task.exception()
     eventually(lambda: service.proxy.hits)
-    [command] = service.log.unanswered("update", "find")
+    sent = service.log.commands("update", "find")  # PyMongo 4.17 reports no cancellation
+    [command] = [each for each in sent if "c" in each.values()]
     return command
 
 
