@@ -82,6 +82,19 @@ async def test_error_halfway_through_an_iterator_is_raised(service, write, broke
     assert service.stored("v") == ["later"]
 
 
+@each_write
+async def test_error_shows_the_value_that_no_encoder_knows(service, write):
+    options = CodecOptions(type_registry=TypeRegistry(fallback_encoder=lambda value: value))
+
+    @service.once()
+    async def handle(key):
+        await done(write(service.db.get_collection("c", options), {"new"}))
+
+    with pytest.raises(InvalidDocument, match=r"^Invalid document: cannot encode") as raised:
+        await done(handle("k"))
+    assert "'v': {'new'}" in repr(raised.value.document)
+
+
 async def consume_buffered(service, work, count):
     """Feed messages to `work`, and return how often it has run."""
     runs = []
