@@ -132,7 +132,8 @@ class TestBufferWrites:
         async def work():
             with pytest.raises(ValueError, match="invalid literal"):
                 await done(lists(service).insert_one({"v": map(int, "1x3")}))
-            await service.insert(1, v="later")
+            await done(service.db.c.insert_one({"v": "later"}))
 
-        await consume_buffered(service, work, 1)
-        assert service.stored("v") == ["later"]
+        assert await consume_buffered(service, work, 3) == 3
+        assert service.stored("v") == ["later"] * 3
+        assert [each["insert"] for each in service.log.commands("insert")].count("c") == 1
