@@ -2,6 +2,7 @@
 
 import json
 from contextlib import ExitStack
+from contextvars import Context
 
 import pytest
 
@@ -77,13 +78,30 @@ async def consume(service, count=8, after_each=lambda number: None, **options):
 
 @pytest.mark.parametrize("error", OVERFLOWS.values(), ids=OVERFLOWS)
 @pytest.mark.parametrize("command", [COMMIT, "insert"])
-@pytest.mark.parametrize("options", [{"buffer_writes": True}, {"batch": True}, {}], ids=str)
+@pytest.mark.parametrize("options", [{"buffer_writes": True}, {"batch": True}], ids=str)
 async def test_second_overflow_halves_the_batch(service, failing, caplog, options, command, error):
     with failing([command], *error, times=2):
-        transactions = await consume(service, **options)
-    is_at_first_message = command == "insert" and not options
-    assert transactions == (8 if is_at_first_message else 2)
+        assert await consume(service, **options) == 2
     assert caplog.text.count(WARNING) == 1
+
+
+async def test_overflows_halve_the_messages_that_the_batch_has_reached(service, failing, caplog):
+    with ExitStack() as faults:
+
+        def fill_cache(number):
+            if number == 2 and not has_begun:
+                has_begun.append(True)
+                Context().run(faults.enter_context, failing(["insert"], *OVERFLOWS["oldest"], 2))
+
+        has_begun = []
+        assert await consume(service, after_each=fill_cache) == 4
+    assert caplog.text.count(WARNING) == 1
+
+
+async def test_overflows_at_the_first_message_are_only_replayed(service, failing, caplog):
+    with failing(["insert"], *OVERFLOWS["unavailable"], times=3):
+        assert await consume(service) == 1
+    assert WARNING not in caplog.text
 
 
 @pytest.mark.parametrize("command", [COMMIT, "insert"])
