@@ -112,11 +112,11 @@ class Job:
         assert status == 0, errors
         return output.splitlines()
 
-    def divide(self, done):
+    def divide(self):
         """Run the manual's program that divides the ranges after the finished ones."""
         script = self._script.with_name("divide.py")
         script.write_text(DIVISION)
-        subprocess.run([sys.executable, script, "spring", str(done)], check=True)
+        subprocess.run([sys.executable, script, "spring"], check=True)
 
     def kill_at(self, command, skip):
         """Run the job until the server has executed a command, whose reply it never gets."""

@@ -114,20 +114,31 @@ def test_the_unfinished_part_is_divided_at_a_busy_range(job, monkeypatch):
         with monkeypatch.context() as impatient:
             impatient.setenv("SAFERETRY_HANDLER_RETRY_MS", "3000")
             assert progress_until_conflict() == "2 of 3 ranges done"
-            job.divide(2)
-            job.divide(2)
+            job.divide()
+            job.divide()
             assert progress_until_conflict() == "6 of 7 ranges done"
     assert job.run()[-1] == "7 of 7 ranges done"
     assert job.prices() == {PRICE + RISE: 2100}
 
 
 @pytest.mark.extended
-def test_dividing_a_finished_range_by_mistake_repeats_nothing(job):
-    job.stock()
+def test_a_job_that_was_killed_before_it_printed_its_progress_can_be_divided(job):
+    job.stock(range(2100))
     job.kill_at(*KILLS["a range's commit"])
-    job.divide(1)
-    assert "KeyReusedError" in job.attempt()[2]
-    assert job.prices() == {PRICE + RISE: 2000, PRICE: PRODUCTS - 2000}
+    job.divide()
+    assert job.run()[-1] == "7 of 7 ranges done"
+    assert job.prices() == {PRICE + RISE: 2100}
+
+
+@pytest.mark.extended
+def test_dividing_adds_no_products_beyond_the_last_range(job):
+    job.stock(range(2100))
+    job.kill_at(*KILLS["a range's commit"])
+    job.stock([10**6])
+    for _ in "unfinished", "finished":
+        job.divide()
+        job.run()
+        assert job.prices() == {PRICE + RISE: 2100, PRICE: 1}
 
 
 @pytest.mark.extended
