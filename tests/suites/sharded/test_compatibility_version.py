@@ -15,7 +15,7 @@ from tests.support.sharded import ShardedCluster
 
 pytestmark = [pytest.mark.server, pytest.mark.slow]  # starts a cluster of its own
 
-READ_VERSION = {"resource": {"db": "admin", "collection": "system.version"}, "actions": ["find"]}
+READ_VERSION = {"resource": {"db": "", "collection": "system.version"}, "actions": ["find"]}
 
 
 class Upgrade:
@@ -94,6 +94,18 @@ async def test_handlers_are_refused_until_the_upgrade_is_finished(upgrade, clien
 
 async def test_a_user_is_not_refused_for_a_version_that_it_cannot_read(upgrade):
     assert await run_handler(upgrade.uri(may_read_version=False)) == "done"
+
+
+def test_a_client_that_maps_the_names_of_databases_is_not_refused(upgrade):
+    class TenantClient(MongoClient):
+        def get_database(self, name=None, **options):
+            return super().get_database("shop", **options)
+
+    def handler(key):
+        return "done"
+
+    with TenantClient(upgrade.uri(may_read_version=True)) as client:
+        assert App(random_name("app"), client).once(key="key")(handler)(1) == "done"
 
 
 def test_the_doctor_warns_until_the_upgrade_is_finished(upgrade):
