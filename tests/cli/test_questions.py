@@ -52,7 +52,7 @@ def test_a_rewind_begins_with_the_test_for_a_safe_replay_and_names_the_timers(sh
     store_offset(shop, 1)
     rewind = declined(cli, app, "seek", shop.name, "--from", "earliest")
     assert rewind.index("A replay reads today's data") < rewind.index("will be reprocessed")
-    assert "`saferetry calls discard --scheduled`. That includes timers with `key=`" in rewind
+    assert "`saferetry calls discard`. That includes timers with `key=`" in rewind
     forward = declined(cli, app, "seek", shop.name, "--from", "latest")
     assert "replay" not in forward
     assert "--scheduled" not in forward

@@ -13,7 +13,7 @@ from saferetry._consumer.admin import repair
 from saferetry.errors import SafeRetryError
 from tests.cli.repairs import Movement, room, two_partitions
 from tests.cli.shop_commands import async_app, cli, text_of
-from tests.support import PATIENCE
+from tests.support import PATIENCE, eventually
 
 __all__ = ["async_app", "cli", "room", "two_partitions"]
 
@@ -104,7 +104,8 @@ def test_a_worker_that_has_come_back_is_noticed(room, operator):
     code = operator.undo("b", "--from", 1)
     room.send("c")
     room.work()
-    assert "Undo only the messages that it adds" in operator.refusal(code, "--from", 1)
+    advice = "Only for the messages that it adds, discard the timers and undo the writes"
+    assert advice in operator.refusal(code, "--from", 1)
     operator.rewind(operator.undo("c", "--from", 1), "--from", 1)
     assert operator.effects_of_replay() == ["a bad", "b new", "c new"]
 
@@ -189,7 +190,7 @@ def test_an_undone_message_that_kafka_has_deleted_is_noticed(room, operator):
     code = operator.undo("ab", "--from", "earliest")
     deletions = room.shop.kafka.admin.delete_records([TopicPartition(room.shop.name, 0, 1)])
     next(iter(deletions.values())).result()
-    assert "restore the writes" in operator.refusal(code, "--from", "earliest")
+    assert "Restore the writes" in operator.refusal(code, "--from", "earliest")
 
 
 @extended
@@ -220,7 +221,7 @@ def test_no_partition_is_moved_forward(two_partitions, has_key):
 
 @extended
 @pytest.mark.parametrize("finish", ["the same command", "the command of status"])
-def test_an_interrupted_command_is_finished(room, operator, monkeypatch, finish):
+def test_an_interrupted_command_is_finished(room, operator, has_key, monkeypatch, finish):
     room.send("ab")
     room.work()
     code = operator.undo("b", "--from", 1)
@@ -233,6 +234,9 @@ def test_an_interrupted_command_is_finished(room, operator, monkeypatch, finish)
     with monkeypatch.context() as patch:
         patch.setattr(repair, "set_offsets", rewind_and_fail)
         assert "interrupted" in text_of(operator.attempt(code, "--from", 1))
+    finding = text_of(room.seek())
+    assert "a repair that has not finished" in finding
+    assert ("keys" in finding) == has_key
     if finish == "the same command":
         operator.rewind(code, "--from", 1)
     else:
@@ -251,6 +255,32 @@ def test_no_code_is_offered_for_messages_that_another_consumer_has_processed(two
         consumer.commit(offsets=[TopicPartition(room.shop.name, 1, 2)], asynchronous=False)
     assert "--undone" not in operator.dry_run("--from", 1)
     assert "--undone" in operator.dry_run("--from", 1, "--partition", 0)
+
+
+@pytest.mark.apache_kafka
+def test_no_code_is_offered_that_would_rewind_more_than_the_dry_run_shows(two_partitions):
+    room, operator = two_partitions, Operator(two_partitions, has_key=False)
+    room.send("abc", 0)
+    room.send("d", 1)
+    room.work()
+    room.send("e", 1)
+    settings = {"bootstrap.servers": room.shop.kafka.address, "group.id": room.shop.name}
+    with closing(Consumer(settings)) as consumer:
+        consumer.commit(offsets=[TopicPartition(room.shop.name, 1, 2)], asynchronous=False)
+    assert "--undone" not in operator.dry_run("--from", 2)  # it would deliver "e" again
+    assert "--undone" in operator.dry_run("--from", 2, "--partition", 0)
+
+
+@pytest.mark.apache_kafka
+def test_a_dry_run_without_keys_foretells_that_running_workers_are_refused(room):
+    operator = Operator(room, has_key=False)
+    room.send("ab")
+    with room.shop.running(room.app):
+        eventually(lambda: room.shop.stored_offsets == {0: 2})
+        remarks = " ".join(operator.dry_run("--from", 1).split())
+    assert not re.search(r"--undone \w{8}\b", remarks)
+    assert "Undo nothing yet" in remarks
+    assert "Stop its workers first" in remarks
 
 
 @extended
