@@ -4,10 +4,11 @@ import datetime as dt
 import hashlib
 import json
 from decimal import Decimal
+from uuid import UUID
 
 import bson
 import pytest
-from bson import ObjectId
+from bson import Binary, ObjectId
 from pydantic import Secret, SecretBytes, SecretStr
 
 from saferetry import App
@@ -155,6 +156,15 @@ def test_the_other_arguments_are_compared_as_without_a_secret(first, repeat, oth
         with pytest.raises(KeyReusedError):
             shop.handle(1, item, password)
     assert shop.runs == 1
+
+
+def test_a_uuid_that_was_read_back_as_a_binary_is_no_secret():
+    shop = Shop()
+    forms = [UUID(int=7), Binary.from_uuid(UUID(int=7))]
+    for key, ids in enumerate((forms, forms[::-1])):
+        for each in ids:
+            shop.handle(key, Secret[object](each), "hunter2", old_passwords=[each])
+    assert shop.runs == 2
 
 
 async def test_a_password_leaves_no_fast_hash_and_its_repeat_is_skipped(service):

@@ -15,6 +15,7 @@ from typing import Any
 from uuid import UUID
 
 from bson import CodecOptions, ObjectId
+from bson.binary import UUID_SUBTYPE, Binary
 
 from saferetry._identity.canonical import encode
 from saferetry._identity.values import content_of, declared_names_of
@@ -59,6 +60,8 @@ def _leaves_of(value: Any, *, normal: bool) -> Iterator[object]:
         parts = list(content_of(value, normal=normal).values())
     elif is_secret(value):
         parts = [value.get_secret_value()]
+    elif isinstance(value, Binary) and value.subtype == UUID_SUBTYPE:
+        parts = []  # PyMongo reads a UUID so by default, and the two have one fingerprint
     else:
         yield value
         return
