@@ -104,19 +104,20 @@ def test_the_unfinished_part_is_divided_at_a_busy_range(job, monkeypatch):
     job.stock(range(2100))
 
     def progress_until_conflict():
-        _, output, errors = job.attempt()
+        # An open transaction stands for a busy writer, whose conflicts would depend on the timing.
+        # Each run has its own, because the server aborts one after a minute.
+        with job.products.database.client.start_session() as session, session.start_transaction():
+            job.products.update_one({"_id": 2090}, {"$inc": {"views": 1}}, session=session)
+            _, output, errors = job.attempt()
         assert "WriteConflict" in errors
         return output.splitlines()[-1]
 
-    # An open transaction stands for a busy writer, whose conflicts would depend on the timing.
-    with job.products.database.client.start_session() as session, session.start_transaction():
-        job.products.update_one({"_id": 2090}, {"$inc": {"views": 1}}, session=session)
-        with monkeypatch.context() as impatient:
-            impatient.setenv("SAFERETRY_HANDLER_RETRY_MS", "3000")
-            assert progress_until_conflict() == "2 of 3 ranges done"
-            job.divide()
-            job.divide()
-            assert progress_until_conflict() == "6 of 7 ranges done"
+    with monkeypatch.context() as impatient:
+        impatient.setenv("SAFERETRY_HANDLER_RETRY_MS", "3000")
+        assert progress_until_conflict() == "2 of 3 ranges done"
+        job.divide()
+        job.divide()
+        assert progress_until_conflict() == "6 of 7 ranges done"
     assert job.run()[-1] == "7 of 7 ranges done"
     assert job.prices() == {PRICE + RISE: 2100}
 
