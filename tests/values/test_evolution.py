@@ -5,6 +5,7 @@ import itertools
 import time
 from dataclasses import dataclass
 from decimal import Decimal
+from enum import StrEnum
 from typing import TypedDict
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
@@ -95,6 +96,22 @@ def test_renamed_field_keeps_the_value_that_its_factory_has_generated(name):
     receipt = Receipt()
     rebuilt = read_back(receipt, stored_as=Receipt, read_as=RenamedReceipt, name=name)
     assert rebuilt.receipt_id == receipt.id
+
+
+@pytest.mark.parametrize("name", ["return", "value"])
+def test_renamed_field_that_was_unset_stays_out_of_a_partial_update(name):
+    class Patch(BaseModel):
+        title: str | None = None
+        note: str | None = None
+
+    class RenamedPatch(BaseModel):
+        title: str | None = None
+        comment: str | None = Field(None, validation_alias="note")
+
+    patches = [Patch(title="a"), Patch(title="b")]
+    rebuilt = read_back(patches, stored_as=list[Patch], read_as=list[RenamedPatch], name=name)
+    updates = [each.model_dump(exclude_unset=True) for each in rebuilt]
+    assert updates == [{"title": "a"}, {"title": "b"}]
 
 
 def test_replaced_default_does_not_make_a_field_take_the_one_that_has_its_alias_as_a_name():
@@ -225,6 +242,14 @@ def test_plain_dict_keeps_the_keys_that_its_new_typed_dict_lacks(name):
     invoice = {"_id": 7, "lines": [{"price": "1.50", "note": "gift"}]}
     rebuilt = read_back(invoice, stored_as=dict, read_as=Invoice, name=name)
     assert rebuilt == {"_id": 7, "lines": [{"price": Decimal("1.50"), "note": "gift"}]}
+
+
+def test_keys_of_a_plain_dict_become_their_new_enum():
+    class Currency(StrEnum):
+        EUR = "EUR"
+
+    [key] = read_back({"EUR": 1}, stored_as=dict[str, int], read_as=dict[Currency, int])
+    assert key is Currency.EUR
 
 
 def test_plain_argument_becomes_a_model_that_needs_only_some_of_its_keys():
