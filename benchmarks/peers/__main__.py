@@ -6,7 +6,10 @@ written as JSON, for `benchmarks.peers.chart`.
 
 The server's CPU time for a message limits any client: on this machine's cores, none that sends the
 same commands can exceed the *ceiling*, even if it and the broker took no time at all. With
-`--keyed`, those commands are also sent by hand, which shows what a faster wrapper could still gain.
+`--floors`, those commands are also sent by hand, which shows what a faster wrapper could gain.
+
+Each ratio to the sink has as many workers as tasks. It depends on the machine, because the server's
+CPU time for the sink's retryable upserts does.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from importlib.metadata import version
+from itertools import chain
 from pathlib import Path
 
 import pymongo
@@ -52,7 +56,21 @@ KEYED_UPSERTS = Variant(
     "@app.topic, batch=True, key=", UPSERT, consume_with_keys, LARGE_BACKLOG, is_exactly_once=True
 )
 KEYED_WITH_TWO = replace(KEYED_UPSERTS, name=f"{KEYED_UPSERTS.name}, 2 workers", workers=2)
-BY_HAND = Variant("its commands by hand, 2 threads", UPSERT, consume_by_hand, LARGE_BACKLOG, 2)
+
+
+def by_hand(workers: int, *, has_keys: bool) -> Variant:
+    """Return the floor of a batch."""
+    name = f"by hand, {'with' if has_keys else 'without'} keys"
+    consume = partial(consume_by_hand, has_keys=has_keys)
+    name = name if workers == 1 else f"{name}, {workers} threads"
+    return Variant(name, UPSERT, consume, LARGE_BACKLOG, workers)
+
+
+FLOORS = {
+    BATCH_UPSERTS: by_hand(1, has_keys=False),
+    KEYED_UPSERTS: by_hand(1, has_keys=True),
+    KEYED_WITH_TWO: by_hand(2, has_keys=True),
+}
 
 
 def sinks_at(port: int) -> tuple[Variant, Variant]:
@@ -138,23 +156,18 @@ def print_server_costs(comparison: Comparison, variants: list[Variant]) -> None:
 
 
 def print_summary(comparison: Comparison, sink: Variant, sink_with_two: Variant) -> None:
-    rows = (
-        ("buffered batches of 100, insert and $inc, over a plain loop", BUFFERED_SALES, None),
-        ("buffered batches of 500, one upsert, over Kafka Connect", BUFFERED_UPSERTS, sink),
-        ("batch=True, one upsert, over Kafka Connect", BATCH_UPSERTS, sink),
-        ("batch=True with a key, one upsert, over Kafka Connect", KEYED_UPSERTS, sink),
-        ("the same with two workers, over Kafka Connect", KEYED_WITH_TWO, sink),
-        (
-            "the same with two workers, over Kafka Connect with two tasks",
-            KEYED_WITH_TWO,
-            sink_with_two,
-        ),
-        ("its five commands by hand in two threads, over Kafka Connect", BY_HAND, sink),
-    )
+    """Print each batch's ratios to the sink and to its floor, at equal concurrency."""
+    sinks = {each.workers: each for each in (sink, sink_with_two)}
+    pairs = [
+        (BUFFERED_SALES, plain_loop(SALE)),
+        *((each, sinks[each.workers]) for each in (BUFFERED_UPSERTS, *FLOORS, *FLOORS.values())),
+        *FLOORS.items(),
+    ]
     print()
-    for label, variant, reference in rows:
-        if variant in comparison.rates:
-            print(f"{label:80}{comparison.format_ratios(variant, reference):>18}")
+    for variant, reference in pairs:
+        if variant in comparison.rates and reference in comparison.rates:
+            label = f"{variant.workload.name}: {variant.name} over {reference.name}"
+            print(f"{label:90}{comparison.format_ratios(variant, reference):>18}")
 
 
 def main() -> None:
@@ -165,7 +178,7 @@ def main() -> None:
         "--time-limit", type=float, default=280, help="seconds; leaves out rounds that do not fit"
     )
     parser.add_argument(
-        "--keyed", action="store_true", help="only the keyed batch, the sink, and the floor by hand"
+        "--floors", action="store_true", help="only the batches, their floors by hand, and the sink"
     )
     options = parser.parse_args()
     deadline = time.monotonic() + options.time_limit
@@ -177,19 +190,19 @@ def main() -> None:
     ):
         setup = describe_setup(uris[LOOPBACK], port, options)
         sink, sink_with_two = sinks_at(port)
-        keyed_and_sinks = [KEYED_UPSERTS, sink, KEYED_WITH_TWO, sink_with_two]
-        if options.keyed:
-            variants = keyed_and_sinks = [*keyed_and_sinks, BY_HAND]
+        if options.floors:
+            variants = costed = [sink, *chain.from_iterable(FLOORS.items()), sink_with_two]
         else:
-            variants = variants_with(keyed_and_sinks)
+            costed = [KEYED_UPSERTS, sink, KEYED_WITH_TWO, sink_with_two]
+            variants = variants_with(costed)
         with closing(Comparison(variants, broker, uris, options.scale)) as comparison:
             comparison.warm_up()
             run_rounds(comparison, options.rounds, deadline)
     report = {**setup, "results": describe_results(comparison)}
     options.output.write_text(json.dumps(report, indent=2) + "\n")
-    if not options.keyed:
+    if not options.floors:
         comparison.print_rates()
-    print_server_costs(comparison, keyed_and_sinks)
+    print_server_costs(comparison, costed)
     print_summary(comparison, sink, sink_with_two)
 
 
