@@ -40,6 +40,9 @@ CHANGES = {
     "attrgetter": (attrgetter("id"), attrgetter("number")),
     "object": (Keys(), Keys().by_number),
     "builtin": (str, repr),
+    "tuple": (lambda order: order.id, lambda order: (order.id,)),
+    "text": (lambda order, user: (order, user), lambda order, user: f"{order}{user}"),
+    "template": ("{}".format, "order-{}".format),
 }
 
 
@@ -59,4 +62,4 @@ def test_the_digest_is_the_same_in_each_python_and_each_release():
         "lambda order, user: (tenant.get(''), user or 'none', order.lines[-1].id % 16, True,"
         " order['id'][:300], f'{user:>8}/', tuple(part for part in order.parts), [*order])"
     )
-    assert digest_of(key_of) == "2dc81adca4bd0e7b"
+    assert digest_of(key_of) == "68c8121497c3a3f2"

@@ -1,9 +1,10 @@
 """A digest of a timer's key function, which shows whether a deployment has changed it.
 
-It covers the names and constants that the function uses, in their order, and the plain values that
-are bound to it. It leaves out what can differ although the function does not: the instructions,
-which depend on Python's version, the layout, and the function's own name and place. It also leaves
-out the global variables and the functions that it calls, which may belong to a library.
+It covers the names, constants and operators that the function uses, in their order, whether it
+builds a tuple or an f-string, and the plain values that are bound to it. It leaves out what can
+differ although the function does not: the other instructions, above all jumps, which depend on
+Python's version, the layout, and the function's own name and place. It also leaves out the global
+variables and the functions that it calls, which may belong to a library.
 """
 
 import dis
@@ -17,6 +18,7 @@ from types import BuiltinFunctionType, CodeType, FunctionType, MethodType
 
 _DIGEST_LENGTH = 16
 _LOADS_CONSTANT = ("LOAD_CONST", "LOAD_SMALL_INT")
+_BUILDS_KEY = {"BUILD_TUPLE": "()", "BUILD_STRING": 'f""'}
 _COMMON_CONSTANTS = ("", -1)  # Python 3.15 loads these with another instruction, unlike 3.14
 
 
@@ -43,8 +45,11 @@ def _words_of_callable(key: Callable[..., object]) -> Iterator[str]:
             yield from _words_of_value((*key.args, *key.keywords.items()))
         case attrgetter() | itemgetter() | methodcaller():
             yield repr(key)
-        case type() | BuiltinFunctionType():
+        case type():
             yield key.__name__
+        case BuiltinFunctionType():
+            yield key.__name__
+            yield from _words_of_value(key.__self__)  # such as the text of `"{}".format`
         case _ if isinstance(call := type(key).__call__, FunctionType):
             yield from _words_of_callable(call)
 
@@ -59,6 +64,8 @@ def _words_of_code(code: CodeType) -> Iterator[str]:
             yield operand
         elif instruction.opname == "BINARY_OP":
             yield instruction.argrepr
+        elif instruction.opname in _BUILDS_KEY:
+            yield _BUILDS_KEY[instruction.opname]
         elif "LOAD_FAST" in instruction.opname:  # one instruction can load two variables
             names = operand if isinstance(operand, tuple) else [operand]
             yield from (name for name in names if name in parameters)
