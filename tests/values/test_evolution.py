@@ -6,13 +6,21 @@ import time
 from dataclasses import dataclass
 from decimal import Decimal
 from enum import StrEnum
-from typing import TypedDict
+from typing import Annotated, TypedDict
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
 from dateutil import tz
-from pydantic import AliasChoices, BaseModel, Field, PrivateAttr, create_model, model_validator
+from pydantic import (
+    AfterValidator,
+    AliasChoices,
+    BaseModel,
+    Field,
+    PrivateAttr,
+    create_model,
+    model_validator,
+)
 
 from saferetry import App
 from saferetry.errors import ConfigurationError, KeyReusedError, StoredValueError
@@ -250,6 +258,14 @@ def test_keys_of_a_plain_dict_become_their_new_enum():
 
     [key] = read_back({"EUR": 1}, stored_as=dict[str, int], read_as=dict[Currency, int])
     assert key is Currency.EUR
+
+
+def test_stored_key_does_not_move_to_another_item_when_a_validator_sorts_them():
+    by_price = AfterValidator(lambda lines: sorted(lines, key=lambda line: line["price"]))
+    lines = [{"price": "2", "note": "gift"}, {"price": "1"}]
+    sorted_lines = Annotated[list[Line], by_price]
+    cheapest, _ = read_back(lines, stored_as=list, read_as=sorted_lines, name="value")
+    assert cheapest == {"price": Decimal(1)}
 
 
 def test_plain_argument_becomes_a_model_that_needs_only_some_of_its_keys():
