@@ -1,6 +1,6 @@
 """The fields that identify work in an idempotency record, for each use of each fixed value.
 
-`fixed_records.json` holds what release 0.17 made of them. It has no entry where that release
+`fixed_records.json` holds what release 0.18 made of them. It has no entry where that release
 refused the value, and hashes are cut to 16 digits. After adding a value, let that release write the
 file again, on Python 3.15, and check that it only gains lines:
 
@@ -160,7 +160,7 @@ def as_in_table(stored):
 
 
 def _write_table():
-    assert saferetry.__version__ == "0.17.0"
+    assert saferetry.__version__ == "0.18.0"
     rows = {f"shape: {name}": make() for name, make in SHAPES.items()}
     for name, value in VALUES.items():
         for use, make in USES.items():

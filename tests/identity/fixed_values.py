@@ -25,6 +25,7 @@ import bson
 import pydantic
 import typing_extensions
 from bson import ObjectId
+from confluent_kafka import Message
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.json_format import ParseDict
 from google.protobuf.struct_pb2 import Struct
@@ -32,6 +33,10 @@ from google.rpc.http_pb2 import HttpHeader, HttpRequest
 from pydantic import BaseModel, Field
 from pydantic_core import MISSING
 from werkzeug.datastructures import MultiDict
+
+import saferetry
+from saferetry.errors import KeyReusedError
+from saferetry.testing import PublishedMessage
 
 ID = UUID("0192f0c4-7b5e-7c3a-9d41-5a6b7c8d9e0f")
 OBJECT_ID = ObjectId("6720f1a2b3c4d5e6f7081920")
@@ -365,8 +370,18 @@ _PROTOBUF = {
     "Protobuf list": HttpRequest(headers=[HttpHeader(key="a")]).headers,
     "model with a Protobuf message": Holder(item=Duration(seconds=30)),
 }
+# The modules that define these can move, so nothing that is stored may depend on them.
+_OWN = {
+    "saferetry's Status": saferetry.Status(live=True, ready=False, problems=("starting",)),
+    "saferetry's Failure": saferetry.Failure("pay", "k", {"cents": 5}, None, 2),
+    "saferetry's Failure with an error": saferetry.Failure("pay", "k", {}, KeyReusedError("k"), 2),
+    "saferetry's Message": saferetry.Message(Message("orders", 2, 7, b"k", b"5"), 5),
+    "saferetry's class": saferetry.Status,
+    "saferetry's key function": saferetry.header("event-id"),
+    "saferetry's PublishedMessage": PublishedMessage("id", "orders", None, b"5", []),
+}
 
-VALUES = _PLAIN | _BSON | _PRINTED | _CONTAINERS | _MODELS | _WITHOUT_FORM | _PROTOBUF
+VALUES = _PLAIN | _BSON | _PRINTED | _CONTAINERS | _MODELS | _WITHOUT_FORM | _PROTOBUF | _OWN
 if frozendict := getattr(builtins, "frozendict", None):  # Python 3.15
     VALUES |= {
         "frozendict": frozendict(b=1.0, a=[Decimal("1.50")]),
