@@ -4,6 +4,7 @@ from __future__ import annotations  # public signatures name classes that are no
 
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
+from saferetry._base.public import exported_from
 from saferetry._kafka.messages import headers_of
 from saferetry._values.copying import DeepCopier
 
@@ -13,6 +14,7 @@ if TYPE_CHECKING:
 T_co = TypeVar("T_co", covariant=True)
 
 
+@exported_from("saferetry")
 class Message(Generic[T_co]):  # noqa: UP046 - its variance is declared, because users rely on it
     """A Kafka message with a decoded value. Its methods are named like confluent-kafka's.
 

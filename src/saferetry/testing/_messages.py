@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from saferetry._base import clock
+from saferetry._base.public import exported_from
 from saferetry._base.validation import extra
 from saferetry._values.adapter import MismatchError
 from saferetry._values.json_writer import to_json
@@ -23,6 +24,7 @@ _HeaderValue = str | bytes | None
 _offsets = itertools.count()
 
 
+@exported_from("saferetry.testing")
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
     """A message that failed in `feed`.
