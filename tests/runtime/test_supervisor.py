@@ -70,6 +70,18 @@ def test_all_services_share_one_deadline_whose_end_is_kept_for_closing(
     assert [each.deadlines for each in services] == [[100 + for_work, 100 + timeout]] * 2
 
 
+def test_a_stop_needs_no_poll(supervisor, monkeypatch):
+    def stop_while_it_waits(seconds):
+        waits.append(seconds)
+        supervisor.stop()
+        assert wait(0)
+
+    waits, wait = [], supervisor._wakeup.wait
+    monkeypatch.setattr(supervisor._wakeup, "wait", stop_while_it_waits)
+    supervisor.run([], TIMEOUT)
+    assert len(waits) == 1
+
+
 def test_the_first_error_is_raised_and_not_its_consequence(supervisor):
     def fail_later():
         supervisor.stopping.wait(TIMEOUT)
