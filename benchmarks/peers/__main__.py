@@ -18,7 +18,6 @@ import argparse
 import json
 import os
 import platform
-import sys
 import time
 from contextlib import closing
 from dataclasses import replace
@@ -39,38 +38,22 @@ from benchmarks.backlog import (
     plain_bulk_loop,
     plain_loop,
 )
-from benchmarks.consumers import consume_with_keys
 from benchmarks.kafka import BATCH_UPSERTS, BUFFERED_SALES, BUFFERED_UPSERTS, SINGLE_UPSERTS
-from benchmarks.peers.by_hand import consume_by_hand
 from benchmarks.peers.connect import GROUP, connect_worker, consume_with_connect, sink_version
 from benchmarks.peers.fast_stream import consume_with_faststream
+from benchmarks.peers.floors import (
+    FLOORS,
+    KEYED_UPSERTS,
+    KEYED_WITH_TWO,
+    add_time_limit,
+    run_rounds,
+)
 from benchmarks.relay import DELAY, LOOPBACK, NETWORKS, mongodb_uris
 from benchmarks.workloads import SALE, UPSERT
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster
 
 JVM_WARM_UP = 80_000  # messages, so that the JVM has compiled the sink's code
-
-# The only variant that would also apply a producer's duplicates once.
-KEYED_UPSERTS = Variant(
-    "@app.topic, batch=True, key=", UPSERT, consume_with_keys, LARGE_BACKLOG, is_exactly_once=True
-)
-KEYED_WITH_TWO = replace(KEYED_UPSERTS, name=f"{KEYED_UPSERTS.name}, 2 workers", workers=2)
-
-
-def by_hand(workers: int, *, has_keys: bool) -> Variant:
-    """Return the floor of a batch."""
-    name = f"by hand, {'with' if has_keys else 'without'} keys"
-    consume = partial(consume_by_hand, has_keys=has_keys)
-    name = name if workers == 1 else f"{name}, {workers} threads"
-    return Variant(name, UPSERT, consume, LARGE_BACKLOG, workers)
-
-
-FLOORS = {
-    BATCH_UPSERTS: by_hand(1, has_keys=False),
-    KEYED_UPSERTS: by_hand(1, has_keys=True),
-    KEYED_WITH_TWO: by_hand(2, has_keys=True),
-}
 
 
 def sinks_at(port: int) -> tuple[Variant, Variant]:
@@ -96,17 +79,6 @@ def variants_with(keyed_and_sinks: list[Variant]) -> list[Variant]:
         plain_bulk_loop(UPSERT),
         plain_loop(UPSERT, workers=2),
     ]
-
-
-def run_rounds(comparison: Comparison, rounds: int, deadline: float) -> None:
-    """Run at least one round, and no further one that is likely to end after the deadline."""
-    for done in range(1, rounds + 1):
-        started = time.monotonic()
-        comparison.run_round()
-        now = time.monotonic()
-        if done < rounds and now + (now - started) > deadline:
-            print(f"The time limit allows only {done} of {rounds} rounds", file=sys.stderr)
-            return
 
 
 def describe_setup(uri: str, connect_port: int, options: argparse.Namespace) -> dict[str, object]:
@@ -174,9 +146,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.peers", description=__doc__)
     add_options(parser)
     parser.add_argument("--output", type=Path, default=Path(".out/peers.json"))
-    parser.add_argument(
-        "--time-limit", type=float, default=280, help="seconds; leaves out rounds that do not fit"
-    )
+    add_time_limit(parser)
     parser.add_argument(
         "--floors", action="store_true", help="only the batches, their floors by hand, and the sink"
     )
