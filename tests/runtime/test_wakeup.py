@@ -55,3 +55,10 @@ def test_several_wakeups_end_one_wait():
 def test_a_wakeup_brings_a_poll_forward_and_adds_none(monkeypatch, wakeups, polls):
     loop = Loop(monkeypatch)
     assert list(map(loop.time_of_next_poll, wakeups)) == polls
+
+
+def test_a_clock_that_jumps_back_adds_only_one_pause(monkeypatch):
+    loop = Loop(monkeypatch)
+    loop.now = NEVER
+    assert loop.time_of_next_poll(woken_after=-NEVER) == 0  # as at the end of `freeze_time`
+    assert loop.time_of_next_poll() == 20

@@ -49,4 +49,5 @@ class PollPause:
             return
         until = clock.monotonic() + seconds
         was_woken = self._wakeup.wait(seconds)
-        self._owed = max(0.0, until - clock.monotonic()) if was_woken else 0.0
+        rest = min(seconds, until - clock.monotonic())  # freezegun can set even this clock back
+        self._owed = max(0.0, rest) if was_woken else 0.0
