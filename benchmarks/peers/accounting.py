@@ -28,6 +28,7 @@ import pymongo
 from pymongo.client_session import ClientSession
 from pymongo.collection import Collection
 from pymongo.cursor import Cursor
+from pymongo.synchronous.mongo_client import _ClientConnectionRetryable
 
 from benchmarks import consumers
 from benchmarks.backlog import Comparison, Variant, add_options
@@ -83,6 +84,7 @@ _STAGES: Mapping[str, Sequence[tuple[object, str]]] = {
         (Cursor, "to_list"),
         (ClientSession, "commit_transaction"),
         (pymongo.MongoClient, "_retry_internal"),
+        (_ClientConnectionRetryable, "_read"),  # the lookup of the keys has saferetry's own loop
     ],
     _REST: [(ClientHooks, "_retry_internal")],
 }
