@@ -43,7 +43,8 @@ ALL = {*DEFAULT, "slow", "real_time", "slice", "twin"}
 @pytest.fixture
 def project(tmp_path):
     (tmp_path / "tests").mkdir()
-    for name in ("pyproject.toml", "requirements-dev.txt", "tests/__init__.py", "tests/startup.py"):
+    modules = ("tests/__init__.py", "tests/earlier_layout.py", "tests/startup.py")
+    for name in ("pyproject.toml", "requirements-dev.txt", *modules):
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / "tests/test_samples.py").write_text(SAMPLES)
     return tmp_path

@@ -20,7 +20,6 @@ app = saferetry.App(name, saferetry.MongoClient(os.environ["SHOP_URI"]))
 def add(message):
     app.client.get_default_database().effects.insert_one({"value": message.value().decode()})
 """
-MAIN = "from saferetry._cli.main import main; main()"
 
 
 @pytest.mark.parametrize("old_step", ["redrive", "seek", "failure"])
@@ -32,7 +31,7 @@ def test_one_step_of_a_rebuild_is_the_last_releases(shop, cli, uri, tmp_path, ol
 
     def run(step, command, *options):
         if step == old_step:
-            arguments = ("-c", MAIN, *command.split(), "service:app", *options, "--yes")
+            arguments = ("-m", "saferetry", *command.split(), "service:app", *options, "--yes")
             service = {"SHOP_NAME": shop.name, "SHOP_URI": uri}
             releases.python(*arguments, source=source, cwd=tmp_path, **service)
         else:
