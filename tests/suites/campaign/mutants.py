@@ -7,6 +7,7 @@ TEXT. It exits with status 1 if a mutant survives or is invalid. Several are tes
 from __future__ import annotations
 
 import argparse
+import ast
 import os
 import re
 import shlex
@@ -181,9 +182,29 @@ def judge(mutant: Mutant, campaign: Campaign) -> str:
 
 
 def files_changed_since(commit: str) -> set[Path]:
-    command = ["git", "diff", "--name-only", "--relative", commit]
-    names = subprocess.check_output(command, cwd=_SOURCE, text=True)
-    return {_SOURCE / name for name in names.splitlines()}
+    """Return the source files whose code differs. A move or a changed import does not count."""
+    options = ["--name-status", "--find-renames", "--diff-filter=d", "--relative"]
+    changed = set()
+    for line in _git("diff", *options, commit, "--", "*.py").splitlines():
+        status, *names = line.split("\t")
+        before = "" if status == "A" else _git("show", f"{commit}:./{names[0]}")
+        path = _SOURCE / names[-1]
+        if _without_imports(before) != _without_imports(path.read_text()):
+            changed.add(path)
+    return changed
+
+
+def _git(*arguments: str) -> str:
+    return subprocess.check_output(["git", *arguments], cwd=_SOURCE, text=True)
+
+
+class _ImportRemover(ast.NodeTransformer):
+    def visit_ImportFrom(self, _node: ast.ImportFrom) -> None:
+        return None
+
+
+def _without_imports(code: str) -> str:
+    return ast.dump(_ImportRemover().visit(ast.parse(code)))
 
 
 def main() -> int:
@@ -192,7 +213,9 @@ def main() -> int:
     )
     parser.add_argument("text", nargs="*", help="a part of a rule")
     parser.add_argument("--jobs", type=int, default=4, help="how many pytest runs at a time")
-    parser.add_argument("--since", help="only the rules in files that differ from this commit")
+    parser.add_argument(
+        "--since", help="only the rules in files whose code differs from this commit"
+    )
     options = parser.parse_args()
     selected = [mutant for mutant in load_mutants() if " ".join(options.text) in mutant.rule]
     if options.since:
