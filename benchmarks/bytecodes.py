@@ -15,7 +15,7 @@ from pathlib import Path
 from types import CodeType, FrameType
 
 from benchmarks.client import BASELINE, BY_HAND, IMPORT, ONCE, VARIANTS, Workload
-from saferetry._lab.mongod import Mongod
+from saferetry._tools.lab.mongod import Mongod
 
 WARM_UP_CALLS = 10
 CALLS = 21

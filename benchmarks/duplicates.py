@@ -33,7 +33,7 @@ from pymongo.database import Database
 
 import saferetry
 from benchmarks.workloads import PARTITIONS
-from saferetry._lab.mongod import Mongod
+from saferetry._tools.lab.mongod import Mongod
 from tests.support import eventually, random_name
 from tests.support.broker import Broker
 from tests.support.shop import consumer_settings

@@ -24,7 +24,7 @@ from confluent_kafka.admin import OffsetSpec
 
 from benchmarks.redrive import CommandCounter
 from saferetry import App, MongoClient
-from saferetry._lab.mongod import Mongod
+from saferetry._tools.lab.mongod import Mongod
 from tests.support import eventually, random_name
 from tests.support.broker import Broker
 from tests.support.shop import consumer_settings

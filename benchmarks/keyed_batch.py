@@ -34,11 +34,11 @@ from pymongo.read_concern import ReadConcern
 
 import saferetry
 from benchmarks.client import WARM_UP_ROUNDS, Timing, print_ratios, run_alternately
-from saferetry._attempt.model import Committed
 from saferetry._base.steps import run
-from saferetry._consumer.offsets.store import OffsetStore, offsets_collection
-from saferetry._consumer.processing.execution import BatchExecutor
-from saferetry._registry import registry_of
+from saferetry._engine.attempt.model import Committed
+from saferetry._worker.consumer.offsets.store import OffsetStore, offsets_collection
+from saferetry._worker.consumer.processing.execution import BatchExecutor
+from saferetry._worker.registry import registry_of
 from saferetry.testing import make_message
 from tests.support import Mongod, random_name
 

@@ -13,7 +13,7 @@ import time
 import pymongo
 from bson import ObjectId
 
-from saferetry._lab.mongod import Mongod
+from saferetry._tools.lab.mongod import Mongod
 from tests.project.price_job import PLAIN, RECIPE
 
 PROGRAMS = {"update_many": PLAIN, "job": RECIPE}

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
 from saferetry import App, MongoClient
-from saferetry._lab.mongod import Mongod
+from saferetry._tools.lab.mongod import Mongod
 
 LOGINS = 40
 # For each variant, the password of the call with a given number.

@@ -35,7 +35,7 @@ import saferetry
 from benchmarks import order_programs as programs
 from benchmarks.order_programs import Cost, KeyedCall, Poll, Program, Setting, TopicConsumer
 from benchmarks.orders import encoded_order
-from saferetry._lab.mongod import Mongod
+from saferetry._tools.lab.mongod import Mongod
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster
 

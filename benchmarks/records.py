@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 
 from saferetry import App, MongoClient
-from saferetry._lab.mongod import Mongod
+from saferetry._tools.lab.mongod import Mongod
 from saferetry.testing import make_message
 
 POLL_SIZE = 500

@@ -25,11 +25,11 @@ from pymongo.monitoring import CommandListener
 
 from benchmarks.workloads import PARTITIONS, SALE, encoded_orders
 from saferetry import App, MongoClient
-from saferetry._cli.main import main as command_line
-from saferetry._consumer.processing import batch
-from saferetry._consumer.processing.dead_letters import letter_headers
-from saferetry._consumer.processing.redrive_record import RedriveRecords
-from saferetry._lab.mongod import Mongod
+from saferetry._tools.cli.main import main as command_line
+from saferetry._tools.lab.mongod import Mongod
+from saferetry._worker.consumer.processing import batch
+from saferetry._worker.consumer.processing.dead_letters import letter_headers
+from saferetry._worker.consumer.processing.redrive_record import RedriveRecords
 from tests.support import random_name
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster

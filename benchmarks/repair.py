@@ -28,10 +28,10 @@ from confluent_kafka import Message, Producer
 from benchmarks.workloads import PARTITIONS
 from saferetry import App, MongoClient
 from saferetry._base.steps import run
-from saferetry._cli.main import main as command_line
-from saferetry._consumer.admin.seek import positions
-from saferetry._lab.mongod import Mongod
-from saferetry._registry import registry_of
+from saferetry._tools.cli.main import main as command_line
+from saferetry._tools.lab.mongod import Mongod
+from saferetry._worker.consumer.admin.seek import positions
+from saferetry._worker.registry import registry_of
 from tests.support import random_name
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster

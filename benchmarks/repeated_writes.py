@@ -17,7 +17,7 @@ from pymongo.collection import Collection
 from pymongo.errors import NetworkTimeout
 
 import saferetry
-from saferetry._lab.mongod import Mongod
+from saferetry._tools.lab.mongod import Mongod
 from tests.support import CommandLog, wait_until_idle
 
 TRIES = 10

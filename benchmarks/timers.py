@@ -32,15 +32,15 @@ from pymongo.database import Database
 import saferetry
 from saferetry import App
 from saferetry._base.steps import run
-from saferetry._health.gauges import Sampler
-from saferetry._health.model import Release
-from saferetry._inspection.status import read_report
-from saferetry._lab.mongod import Mongod
-from saferetry._outbox.calls.parked import find_keyed
-from saferetry._outbox.calls.queue import CallQueue
-from saferetry._registry import registry_of
-from saferetry._runtime.blocking import step_runner_for
-from saferetry._runtime.supervisor import Supervisor
+from saferetry._tools.inspection.status import read_report
+from saferetry._tools.lab.mongod import Mongod
+from saferetry._worker.health.gauges import Sampler
+from saferetry._worker.health.model import Release
+from saferetry._worker.outbox.calls.parked import find_keyed
+from saferetry._worker.outbox.calls.queue import CallQueue
+from saferetry._worker.registry import registry_of
+from saferetry._worker.runtime.blocking import step_runner_for
+from saferetry._worker.runtime.supervisor import Supervisor
 from tests.support import CommandLog, eventually, random_name
 from tests.support.profiler import profiled
 

@@ -6,7 +6,7 @@ import typer
 from mkdocs.structure.pages import Page
 from typer.cli import get_docs_for_click
 
-from saferetry._cli.main import app
+from saferetry._tools.cli.main import app
 
 
 def on_page_markdown(markdown: str, *, page: Page, **_: object) -> str:

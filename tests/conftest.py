@@ -14,7 +14,7 @@ from pymongo import MongoClient, version_tuple
 
 import saferetry
 from saferetry._base import log_limit
-from saferetry._health import gauges
+from saferetry._worker.health import gauges
 from tests.support import CommandLog, Mongod, Proxy, faults, random_name
 from tests.support.broker import uses_embedded_broker
 from tests.support.clock import driven_clock

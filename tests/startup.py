@@ -115,8 +115,8 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     if not config.stash[_IS_DEFAULT_RUN] or config.option.collectonly or is_worker:
         return
     # saferetry may be missing when this module loads.
-    from saferetry._lab.binaries import find_mongod, version_of  # noqa: PLC0415
-    from saferetry._lab.process import LabError  # noqa: PLC0415
+    from saferetry._tools.lab.binaries import find_mongod, version_of  # noqa: PLC0415
+    from saferetry._tools.lab.process import LabError  # noqa: PLC0415
 
     try:
         version_of(find_mongod())

@@ -14,8 +14,8 @@ import pytest
 
 import saferetry
 from saferetry import Failure, Message, PartitionStatus, Settings, Status
-from saferetry._reset import input_search
-from saferetry._reset.odm import DocumentSnapshot
+from saferetry._engine.objects.odm import DocumentSnapshot
+from saferetry._handlers.reset import input_search
 from saferetry.errors import KeyReusedError
 from saferetry.kafka import Budget
 from saferetry.testing import DeadLetter, PublishedMessage

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from saferetry import MongoClient, Settings
-from saferetry._kafka.config import settings_from_environment
+from saferetry._worker.kafka.config import settings_from_environment
 from saferetry.errors import ConfigurationError
 
 

@@ -23,7 +23,7 @@ import pymongo
 import saferetry
 from benchmarks.latency import calls, messages, outbox
 from benchmarks.latency.lab import Lab, Path
-from saferetry._runtime.blocking import start_event_loop
+from saferetry._worker.runtime.blocking import start_event_loop
 from tests.support import Mongod
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster

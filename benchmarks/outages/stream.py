@@ -24,7 +24,7 @@ import pymongo
 
 import saferetry
 from benchmarks.outages.load import DECORATED, VARIANTS, Load, client_class_for
-from saferetry._lab.mongod import Mongod
+from saferetry._tools.lab.mongod import Mongod
 from tests.support import eventually
 from tests.support.driving import done
 from tests.support.failpoints import fail_command

@@ -38,15 +38,15 @@ from benchmarks.peers.floors import FLOORS, add_time_limit, run_rounds
 from benchmarks.peers.stopwatch import COLLECTOR, Stopwatch
 from benchmarks.relay import NETWORKS, mongodb_uris
 from benchmarks.workloads import PARTITIONS, UPSERT
-from saferetry._consumer.polling.consumer import GroupConsumer
-from saferetry._consumer.processing.batch import MessageBatch
-from saferetry._consumer.processing.batch_keys import BatchKeys
-from saferetry._consumer.processing.buffer import MessageBuffer
-from saferetry._consumer.processing.partition import Partition
-from saferetry._driver.bulk import Bulk
-from saferetry._driver.hooks import ClientHooks
-from saferetry._identity.messages import MessageSnapshot
-from saferetry._transaction.replay import log
+from saferetry._client.driver.bulk import Bulk
+from saferetry._client.driver.hooks import ClientHooks
+from saferetry._engine.transaction.replay import log
+from saferetry._handlers.identity.messages import MessageSnapshot
+from saferetry._worker.consumer.polling.consumer import GroupConsumer
+from saferetry._worker.consumer.processing.batch import MessageBatch
+from saferetry._worker.consumer.processing.batch_keys import BatchKeys
+from saferetry._worker.consumer.processing.buffer import MessageBuffer
+from saferetry._worker.consumer.processing.partition import Partition
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster
 

@@ -13,8 +13,8 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.consumers import Job
-from saferetry._lab.ports import reserve_port
-from saferetry._lab.process import LabError, Process
+from saferetry._tools.lab.ports import reserve_port
+from saferetry._tools.lab.process import LabError, Process
 from tests.support import eventually
 from tests.support.kafka_distribution import find_java, libraries
 

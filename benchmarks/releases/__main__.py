@@ -41,7 +41,7 @@ from benchmarks.client import Timing, run_alternately
 from benchmarks.releases import contender
 from benchmarks.releases.cases import CASES
 from benchmarks.releases.runtimes import AsyncRuntime, SyncRuntime
-from saferetry._lab.mongod import Mongod
+from saferetry._tools.lab.mongod import Mongod
 from tests.compatibility.upgrade import releases
 from tests.support import random_name
 from tests.support.broker import Broker

@@ -35,7 +35,7 @@ import pymongo
 from benchmarks.repeated_writes import server_cpu_seconds
 from benchmarks.tools import commands, testing
 from benchmarks.tools.commands import Site
-from saferetry._lab.mongod import Mongod
+from saferetry._tools.lab.mongod import Mongod
 from tests.support import random_name
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster

@@ -54,7 +54,7 @@ def main() -> None:
     signal.signal(signal.SIGUSR2, give_up)
     atexit.register(meter.write, Path(report))
     if kind == "cli":
-        from saferetry._cli.main import main as command_line  # noqa: PLC0415 - it is measured
+        from saferetry._tools.cli.main import main as command_line  # noqa: PLC0415 - it is measured
 
         sys.argv = ["saferetry", *arguments]
         command_line()

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 from benchmarks.redrive import leave_letters
 from benchmarks.workloads import PARTITIONS
 from saferetry import App, MongoClient
-from saferetry._cli.main import app as command_line
+from saferetry._tools.cli.main import app as command_line
 from tests.support.broker import Broker
 
 APP = "benchmarks.tools.service:app"

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from saferetry import events
 from saferetry._base.validation import extra
-from saferetry._health import gauges as health
-from saferetry._runtime import lag, tracing
+from saferetry._worker.health import gauges as health
+from saferetry._worker.runtime import lag, tracing
 
 if TYPE_CHECKING:
     from opentelemetry.metrics import CallbackOptions, Meter

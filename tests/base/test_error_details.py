@@ -10,8 +10,8 @@ import pytest
 from pydantic_core import PydanticCustomError
 
 from saferetry import App, AsyncMongoClient, MongoClient, Settings, events
+from saferetry._engine.transaction.context import current_transaction
 from saferetry._error_details import reason_of
-from saferetry._transaction.context import current_transaction
 from saferetry.errors import ConfigurationError
 from saferetry.testing import MockClient
 from tests.support import eventually, random_name

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from saferetry import events
 from saferetry._base.steps import Sleep
-from saferetry._retry.pacing import Pacer
+from saferetry._client.retry.pacing import Pacer
 
 ROUNDS = 2_000
 
@@ -75,7 +75,8 @@ def test_pacer_resumes_the_oldest_calls_while_others_come_and_go(driven_clock) -
 def test_library_and_its_clients_leave_the_gil_as_the_build_has_it() -> None:
     """Importing an extension module that needs the GIL would turn it on."""
     program = """if True:
-        import sys, saferetry.app, saferetry._consumer.service, saferetry._outbox.service
+        import sys, saferetry.app
+        import saferetry._worker.consumer.service, saferetry._worker.outbox.service
         print(sys._is_gil_enabled())
     """
     environment = {name: value for name, value in os.environ.items() if name != "PYTHON_GIL"}

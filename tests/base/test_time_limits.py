@@ -15,11 +15,11 @@ from saferetry._base.deadline import (
     time_left,
 )
 from saferetry._base.steps import run
-from saferetry._poll_budget.call_deadline import nested_deadline
-from saferetry._poll_budget.poll_share import PollSettings
-from saferetry._poll_budget.share import Share
-from saferetry._retry.max_time import TimeLimit
-from saferetry._transaction.budget import RetryBudget
+from saferetry._client.poll_budget.call_deadline import nested_deadline
+from saferetry._client.poll_budget.poll_share import PollSettings
+from saferetry._client.poll_budget.share import Share
+from saferetry._client.retry.max_time import TimeLimit
+from saferetry._engine.transaction.budget import RetryBudget
 from saferetry.kafka import Budget, PollBudget
 
 pytestmark = pytest.mark.usefixtures("driven_clock")

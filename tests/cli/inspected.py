@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from saferetry import App, AsyncMongoClient, MongoClient
-from saferetry._runtime.blocking import step_runner_for
+from saferetry._worker.runtime.blocking import step_runner_for
 from tests.support import random_name
 
 REFERENCE = "inspected:app"

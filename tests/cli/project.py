@@ -13,7 +13,7 @@ from textwrap import dedent
 import pytest
 
 from saferetry import MongoClient
-from saferetry._cli.main import main
+from saferetry._tools.cli.main import main
 from tests.support import PATIENCE, eventually, random_name
 
 # Nothing listens on this port.

@@ -2,7 +2,7 @@
 
 from typer.testing import CliRunner
 
-from saferetry._cli.main import app as command_line
+from saferetry._tools.cli.main import app as command_line
 from saferetry.errors import SafeRetryError
 
 

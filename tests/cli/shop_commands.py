@@ -9,11 +9,11 @@ from confluent_kafka import Message
 
 from saferetry import AsyncMongoClient
 from saferetry._base.steps import run
-from saferetry._consumer.admin.seek import positions
-from saferetry._consumer.processing.dead_letters import DeadLetterProducer
-from saferetry._consumer.processing.redrive_record import RedriveRecords
-from saferetry._kafka.config import KafkaConfig
-from saferetry._runtime.blocking import step_runner_for
+from saferetry._worker.consumer.admin.seek import positions
+from saferetry._worker.consumer.processing.dead_letters import DeadLetterProducer
+from saferetry._worker.consumer.processing.redrive_record import RedriveRecords
+from saferetry._worker.kafka.config import KafkaConfig
+from saferetry._worker.runtime.blocking import step_runner_for
 from tests.cli.runner import run_cli
 
 REFERENCE = "service_under_test:app"

@@ -67,7 +67,7 @@ def test_a_call_completes_only_with_the_secondary_although_plain_writes_go_on(
     add("before")
     app.client = hasty
     with servers.lagging(), monkeypatch.context() as patch:
-        patch.setattr("saferetry._transaction.durability._MAX_WAIT", 0.2)
+        patch.setattr("saferetry._engine.transaction.durability._MAX_WAIT", 0.2)
         patient[shop.db.name].effects.insert_one({"value": "plain"})
         with pytest.raises(PyMongoError, match="outcome is unknown"):
             add("during")

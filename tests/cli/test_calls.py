@@ -8,8 +8,8 @@ import pytest
 from pymongo import WriteConcern
 
 from saferetry import App, AsyncMongoClient, MongoClient
-from saferetry._cli import calls as command
-from saferetry._runtime.blocking import step_runner_for
+from saferetry._tools.cli import calls as command
+from saferetry._worker.runtime.blocking import step_runner_for
 from tests.cli.inspected import REFERENCE, app, expose
 from tests.cli.runner import run_cli
 from tests.support import eventually

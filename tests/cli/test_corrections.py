@@ -13,7 +13,7 @@ from threading import Barrier
 import pytest
 
 from saferetry._base.steps import run
-from saferetry._consumer.admin.redrive import LetterFilter
+from saferetry._worker.consumer.admin.redrive import LetterFilter
 from tests.cli.shop_commands import async_app, cli, fail, store_offset, text_of
 from tests.consumer.dead_letters import open_queue, write_letter_of_0_2
 from tests.support import PATIENCE
@@ -224,7 +224,7 @@ def test_the_status_tells_whose_value_has_won_during_the_question(
         queue.correct(*queue.scan(LetterFilter()), other)
 
     fail(value=b"1,000")
-    monkeypatch.setattr("saferetry._cli.dead_letters.confirm", overtake)
+    monkeypatch.setattr("saferetry._tools.cli.dead_letters.confirm", overtake)
     assert correct(app, b"1000").exit_code == status
     assert shop.effects == [int(other)]
 
@@ -264,7 +264,7 @@ def test_after_a_kill_the_status_tells_which_value_counts(
 ):
     fail(value=b"1,000")
     (tmp_path / "killed").write_bytes(b"1000")
-    program = [sys.executable, "-c", "from saferetry._cli.main import main; main()"]
+    program = [sys.executable, "-c", "from saferetry._tools.cli.main import main; main()"]
     command = ["dead-letters", "redrive", "tests.consumer.fixed_service:sync_app", "--yes"]
     options = ["--origin", f"{shop.name}/0/0", "--value-file", tmp_path / "killed"]
     service = {"SHOP_NAME": shop.name, "SHOP_DATABASE": shop.db.name, "SHOP_URI": mongod.uri}

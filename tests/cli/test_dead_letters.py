@@ -11,9 +11,9 @@ from pymongo import monitoring
 
 from saferetry import App, MongoClient
 from saferetry._base.steps import run
-from saferetry._cli.dead_letters import format_time
-from saferetry._consumer.admin.redrive import DeadLetterQueue, LetterFilter
-from saferetry._registry import registry_of
+from saferetry._tools.cli.dead_letters import format_time
+from saferetry._worker.consumer.admin.redrive import DeadLetterQueue, LetterFilter
+from saferetry._worker.registry import registry_of
 from saferetry.errors import ConfigurationError
 from tests.cli.shop_commands import async_app, cli, fail, store_offset, text_of
 from tests.consumer.dead_letters import open_queue, write_letter_of_0_2
@@ -319,7 +319,7 @@ def test_what_was_discarded_during_the_question_is_reported(
 
     fail()
     fail()
-    monkeypatch.setattr("saferetry._cli.dead_letters.confirm", discard_first)
+    monkeypatch.setattr("saferetry._tools.cli.dead_letters.confirm", discard_first)
     result = cli(app, f"dead-letters {command[0]}", *command[1:])
     assert re.search(r"\n1 were .* in the meantime", result.stdout)
     assert "0" not in shop.effects

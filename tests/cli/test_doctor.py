@@ -8,8 +8,8 @@ import pytest
 from pymongo.errors import ServerSelectionTimeoutError
 from pymongo.server_description import ServerDescription
 
-from saferetry._cli.doctor import examine
-from saferetry._cli.main import main
+from saferetry._tools.cli.doctor import examine
+from saferetry._tools.cli.main import main
 from saferetry.errors import ConfigurationError
 from tests.cli.runner import run_cli
 from tests.support import Mongod, app_name, fail_command
@@ -118,7 +118,7 @@ def test_standalone_must_be_converted_to_a_replica_set(standalone):
 
 
 def test_standalone_is_recognized_behind_a_uri_that_names_a_set(standalone, monkeypatch):
-    monkeypatch.setattr("saferetry._cli.doctor._TIMEOUT_SECONDS", 3.0)
+    monkeypatch.setattr("saferetry._tools.cli.doctor._TIMEOUT_SECONDS", 3.0)
     uri = f"mongodb://127.0.0.1:{standalone.port}/examined?replicaSet=rs0"
     assert "docs/replica-set.md" in required_changes(uri)["server"]
 
@@ -150,7 +150,7 @@ def test_ttl_advice_drops_only_the_incorrect_index(mongod, admin, database_name)
 
 
 def test_unreachable_servers_are_reported(monkeypatch):
-    monkeypatch.setattr("saferetry._cli.doctor._TIMEOUT_SECONDS", 0.3)
+    monkeypatch.setattr("saferetry._tools.cli.doctor._TIMEOUT_SECONDS", 0.3)
     assert required_changes("mongodb://127.0.0.1:1", "--kafka", "127.0.0.1:1").keys() == {
         "server",
         "kafka",
@@ -169,7 +169,7 @@ def test_a_failed_tls_handshake_gets_advice_about_tls(mongod, monkeypatch):
     def shake_hands(*_):
         raise ServerSelectionTimeoutError("SSL handshake failed: EOF, Timeout: 5s")
 
-    monkeypatch.setattr("saferetry._cli.doctor._check_topology", shake_hands)
+    monkeypatch.setattr("saferetry._tools.cli.doctor._check_topology", shake_hands)
     assert "check that the server uses TLS" in required_changes(database_uri(mongod))["server"]
 
 

@@ -8,9 +8,9 @@ from bson import Timestamp
 
 from saferetry import App
 from saferetry._base.steps import run
-from saferetry._health.model import Release
-from saferetry._health.problems import problems_in
-from saferetry._health.stored import StoredState
+from saferetry._worker.health.model import Release
+from saferetry._worker.health.problems import problems_in
+from saferetry._worker.health.stored import StoredState
 from tests.cli.inspected import REFERENCE, expose
 from tests.cli.runner import run_cli
 from tests.cli.status_reports import add_handler, database, paste, produce, status

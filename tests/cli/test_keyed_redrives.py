@@ -5,8 +5,8 @@ import json
 import pytest
 from pydantic import BaseModel
 
-from saferetry._consumer.admin.redrive import LetterFilter
-from saferetry._consumer.processing.execution import BatchExecutor
+from saferetry._worker.consumer.admin.redrive import LetterFilter
+from saferetry._worker.consumer.processing.execution import BatchExecutor
 from tests.cli.shop_commands import async_app, cli, fail, produce_singly, text_of
 from tests.consumer.dead_letters import open_queue
 

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from saferetry import App, MongoClient
-from saferetry._cli import calls as command
-from saferetry._registry import registry_of
+from saferetry._tools.cli import calls as command
+from saferetry._worker.registry import registry_of
 from tests.cli.inspected import REFERENCE, async_client, expose
 from tests.cli.runner import run_cli
 from tests.support import eventually, random_name

@@ -3,7 +3,7 @@
 import pytest
 from confluent_kafka import Producer
 
-from saferetry._inspection import progress
+from saferetry._tools.inspection import progress
 from tests.cli.inspected import REFERENCE, expose
 from tests.cli.runner import run_cli
 from tests.cli.shop_commands import store_offset, text_of

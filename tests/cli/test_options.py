@@ -12,7 +12,7 @@ from confluent_kafka import Producer
 
 import saferetry
 from saferetry import AsyncMongoClient, MongoClient, Settings
-from saferetry._cli.options import (
+from saferetry._tools.cli.options import (
     confirm,
     find_kafka_config,
     load_app,
@@ -224,7 +224,9 @@ def test_wrong_usage_gets_one_line(project, arguments):
 
 
 def test_an_error_of_kafkas_client_gets_one_line(project, monkeypatch):
-    monkeypatch.setattr("saferetry._cli.main.examine", lambda *_, **__: Producer({"no.such": 1}))
+    monkeypatch.setattr(
+        "saferetry._tools.cli.main.examine", lambda *_, **__: Producer({"no.such": 1})
+    )
     result = project.main("doctor", NO_MONGODB)
     assert result == (1, "", 'saferetry: Kafka: No such configuration property: "no.such"\n')
 
@@ -239,7 +241,7 @@ def test_an_unreachable_mongodb_gets_one_line_without_the_topology(project):
 
 
 def test_a_bug_keeps_its_traceback(project, monkeypatch):
-    monkeypatch.setattr("saferetry._cli.main.examine", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr("saferetry._tools.cli.main.examine", lambda *_, **__: 1 / 0)
     with pytest.raises(ZeroDivisionError):
         project.main("doctor", NO_MONGODB)
 

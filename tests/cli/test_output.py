@@ -2,7 +2,7 @@
 
 from rich.cells import cell_len
 
-from saferetry._cli import output
+from saferetry._tools.cli import output
 
 
 def test_control_characters_are_escaped_and_markup_stays_text(capsys):

@@ -7,7 +7,7 @@ import sys
 from contextlib import suppress
 
 PROGRAM = """
-from saferetry._cli import output, progress
+from saferetry._tools.cli import output, progress
 
 def find(advance):
     for number in range(3):

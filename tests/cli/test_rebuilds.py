@@ -7,11 +7,11 @@ import pytest
 from confluent_kafka import Message
 
 from saferetry._base.steps import run
-from saferetry._consumer.admin.redrive import LetterFilter
-from saferetry._consumer.admin.seek import positions, set_offsets
-from saferetry._consumer.processing.dead_letters import DeadLetterProducer
-from saferetry._consumer.processing.redrive_record import RedriveRecords
-from saferetry._kafka.config import KafkaConfig
+from saferetry._worker.consumer.admin.redrive import LetterFilter
+from saferetry._worker.consumer.admin.seek import positions, set_offsets
+from saferetry._worker.consumer.processing.dead_letters import DeadLetterProducer
+from saferetry._worker.consumer.processing.redrive_record import RedriveRecords
+from saferetry._worker.kafka.config import KafkaConfig
 from tests.cli.shop_commands import async_app, cli, produce_singly, store_offset
 from tests.consumer.dead_letters import open_queue
 

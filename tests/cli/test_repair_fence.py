@@ -6,9 +6,9 @@ import shlex
 import pytest
 
 from saferetry._base.steps import run
-from saferetry._cli import offsets
-from saferetry._consumer.admin.seek import positions
-from saferetry._consumer.offsets.refusal import Refusal
+from saferetry._tools.cli import offsets
+from saferetry._worker.consumer.admin.seek import positions
+from saferetry._worker.consumer.offsets.refusal import Refusal
 from saferetry.errors import SafeRetryError
 from tests.cli.repairs import Movement, room, two_partitions
 from tests.cli.runner import run_cli

@@ -11,7 +11,7 @@ from bson import Timestamp
 from pymongo import WriteConcern
 
 from saferetry import App, MongoClient
-from saferetry._cli import calls as command
+from saferetry._tools.cli import calls as command
 from saferetry.errors import ParkCall, PostponeCall
 from tests.cli.inspected import REFERENCE, app, expose
 from tests.cli.project import project

@@ -12,9 +12,9 @@ from types import SimpleNamespace
 import pytest
 
 from saferetry import App, MongoClient
-from saferetry._cli.endpoints import serve_endpoints
-from saferetry._cli.logs import LogFormat, log_to_console
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.cli.endpoints import serve_endpoints
+from saferetry._tools.cli.logs import LogFormat, log_to_console
+from saferetry._tools.lab.ports import reserve_port
 from saferetry.errors import ConfigurationError
 from tests.cli.project import NO_KAFKA, NO_MONGODB, get, project
 from tests.support.broker import Broker

@@ -4,8 +4,8 @@ import pytest
 from pymongo import monitoring
 from pymongo.errors import ExecutionTimeout
 
-from saferetry._cli.doctor import examine
-from saferetry._cli.server_facts import check_facts
+from saferetry._tools.cli.doctor import examine
+from saferetry._tools.cli.server_facts import check_facts
 from tests.support import app_name, fail_command
 
 pytestmark = pytest.mark.newest_mongodb  # the server's answers can change with each release

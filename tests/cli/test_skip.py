@@ -8,11 +8,11 @@ import pytest
 from confluent_kafka import KafkaError, Message, TopicPartition
 
 from saferetry._base.steps import run
-from saferetry._cli.doctor import examine
-from saferetry._consumer.admin.skip import Skipper
-from saferetry._consumer.offsets.streak import FailureStreak, read_streaks
-from saferetry._consumer.processing.dead_letters import DeadLetterProducer
-from saferetry._kafka import clients
+from saferetry._tools.cli.doctor import examine
+from saferetry._worker.consumer.admin.skip import Skipper
+from saferetry._worker.consumer.offsets.streak import FailureStreak, read_streaks
+from saferetry._worker.consumer.processing.dead_letters import DeadLetterProducer
+from saferetry._worker.kafka import clients
 from saferetry.errors import SafeRetryError
 from tests.cli.shop_commands import async_app, cli, produce_singly, store_offset, text_of
 from tests.consumer.dead_letters import add_failing_handler
@@ -181,7 +181,9 @@ def test_what_a_faster_consumer_has_processed_gets_no_letter(shop, app, skip, mo
 
 def test_concurrent_rewind_does_not_widen_the_range(shop, app, skip, monkeypatch):
     store = store_offset(shop, 3)
-    monkeypatch.setattr("saferetry._cli.offsets.confirm", lambda *_, **__: run(store.overwrite(1)))
+    monkeypatch.setattr(
+        "saferetry._tools.cli.offsets.confirm", lambda *_, **__: run(store.overwrite(1))
+    )
     assert "moved back to 1" in text_of(skip(app, "--through", 3))
     assert lettered(shop) == []
 
@@ -193,7 +195,7 @@ def skip_with_reader(skip, app, monkeypatch, code):
     def break_reader(*_, **__):
         monkeypatch.setattr(clients, "partition_reader", lambda _config: reader)
 
-    monkeypatch.setattr("saferetry._cli.offsets.confirm", break_reader)
+    monkeypatch.setattr("saferetry._tools.cli.offsets.confirm", break_reader)
     return text_of(skip(app, "--through", 1))
 
 

@@ -11,11 +11,11 @@ from pymongo.errors import ServerSelectionTimeoutError
 
 from saferetry import App
 from saferetry._base.steps import run as run_steps
-from saferetry._cli import status as command
-from saferetry._consumer.offsets.streak import FailureStreak
-from saferetry._kafka import clients
-from saferetry._kafka.cluster import Cluster
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.cli import status as command
+from saferetry._tools.lab.ports import reserve_port
+from saferetry._worker.consumer.offsets.streak import FailureStreak
+from saferetry._worker.kafka import clients
+from saferetry._worker.kafka.cluster import Cluster
 from saferetry.errors import SafeRetryError
 from tests.cli.inspected import REFERENCE, async_client, expose
 from tests.cli.runner import run_cli
@@ -139,7 +139,9 @@ def test_a_request_that_kafka_refuses_is_a_problem_and_hides_no_offset(shop, app
     add_handler(shop, app)
     store_offset(shop, 2)
     refusal = KafkaException(KafkaError(KafkaError.TOPIC_AUTHORIZATION_FAILED, "forbidden"))
-    monkeypatch.setattr("saferetry._inspection.progress.log_ranges", Mock(side_effect=refusal))
+    monkeypatch.setattr(
+        "saferetry._tools.inspection.progress.log_ranges", Mock(side_effect=refusal)
+    )
     report = status(shop)
     assert "forbidden" in report["problems"]["kafka_unknown"]["summary"]
     assert report["topics"][0]["partitions"][0]["offset"] == 2
@@ -169,7 +171,7 @@ def test_a_failed_answer_about_the_groups_offsets_is_a_problem(
 def test_a_partition_without_a_leader_is_a_problem(shop, app, monkeypatch):
     add_handler(shop, app)
     store_offset(shop, 2)
-    monkeypatch.setattr("saferetry._inspection.progress.log_ranges", Mock(return_value={}))
+    monkeypatch.setattr("saferetry._tools.inspection.progress.log_ranges", Mock(return_value={}))
     summary = status(shop)["problems"]["kafka_unknown"]["summary"]
     assert f"no leader answers for {shop.name}/0" in summary
 
@@ -306,7 +308,7 @@ def test_a_shared_dead_letter_topic_is_read_once(shop, app, monkeypatch):
         )
     kept = [each for each in shop.dead_letters(2) if names[1] not in str(each.headers())]
     read_topic = Mock(return_value=kept)
-    monkeypatch.setattr("saferetry._consumer.admin.redrive.read_topic", read_topic)
+    monkeypatch.setattr("saferetry._worker.consumer.admin.redrive.read_topic", read_topic)
     lost = [topic["lost_letters"] for topic in status(shop)["topics"]]
     assert lost == [[], [f"{names[1]}/0/0"]]
     assert read_topic.call_count == 1

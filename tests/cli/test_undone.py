@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from saferetry._base import clock
-from saferetry._consumer.admin import repair
+from saferetry._worker.consumer.admin import repair
 from saferetry.errors import SafeRetryError
 from tests.cli.repairs import Movement, room, two_partitions
 from tests.cli.shop_commands import async_app, cli, text_of

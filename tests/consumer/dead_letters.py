@@ -5,8 +5,8 @@ from typing import Any
 from confluent_kafka import Producer
 
 from saferetry import App
-from saferetry._consumer.admin.redrive import DeadLetterQueue
-from saferetry._registry import registry_of
+from saferetry._worker.consumer.admin.redrive import DeadLetterQueue
+from saferetry._worker.registry import registry_of
 from tests.support import eventually
 from tests.support.shop import Shop
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from saferetry._kafka.cluster import Cluster, ClusterInfo, TopicInfo
+from saferetry._worker.kafka.cluster import Cluster, ClusterInfo, TopicInfo
 from tests.support import PATIENCE
 from tests.support.group import TIMEOUT
 from tests.support.shop import Shop
@@ -72,7 +72,9 @@ def mock_shop(open_shop: Callable[..., Shop], monkeypatch: pytest.MonkeyPatch) -
     shop = open_shop(MockBroker())
     # The mock has no controller to describe its topics.
     cluster = ClusterInfo("mock", {shop.name: TopicInfo("first", 4, frozenset(range(4)))})
-    monkeypatch.setattr("saferetry._kafka.cluster.Cluster.describe", lambda *_, **__: cluster)
+    monkeypatch.setattr(
+        "saferetry._worker.kafka.cluster.Cluster.describe", lambda *_, **__: cluster
+    )
     shop.produce(range(10))
     return shop
 

@@ -26,7 +26,7 @@ from confluent_kafka import ConsumerGroupState
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
-from saferetry._lab.mongod import Mongod
+from saferetry._tools.lab.mongod import Mongod
 from tests.consumer.worker import MODES
 from tests.suites.chaos.fleet import Fleet
 from tests.suites.chaos.harness import Damage, is_balanced

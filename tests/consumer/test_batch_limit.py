@@ -6,8 +6,8 @@ import time
 import pytest
 
 from saferetry import App
-from saferetry._consumer.processing.batch_limit import BatchLimit
-from saferetry._consumer.processing.partition import Partition
+from saferetry._worker.consumer.processing.batch_limit import BatchLimit
+from saferetry._worker.consumer.processing.partition import Partition
 from saferetry.errors import SafeRetryError
 from saferetry.testing import MockClient, feed
 from tests.support import eventually

@@ -5,8 +5,8 @@ import json
 import pytest
 from pymongo.errors import OperationFailure
 
-from saferetry._consumer.processing.execution import BatchExecutor
-from saferetry._outbox.store import OutboxStore
+from saferetry._worker.consumer.processing.execution import BatchExecutor
+from saferetry._worker.outbox.store import OutboxStore
 from saferetry.testing import feed_async
 from tests.support import fail_command
 from tests.support.handlers import HandlerError
@@ -113,7 +113,9 @@ async def test_overflow_of_the_handlers_own_writes_counts_too(
 
 
 async def test_larger_batch_is_tried_again_after_a_while(service, sizes, monkeypatch):
-    monkeypatch.setattr("saferetry._consumer.processing.batch_size._BATCHES_AFTER_OVERFLOW", 2)
+    monkeypatch.setattr(
+        "saferetry._worker.consumer.processing.batch_size._BATCHES_AFTER_OVERFLOW", 2
+    )
     limit_outbox(monkeypatch, 5)
     define(service, publishing(service), 8)
     assert await failed_among(service, 24) == []
@@ -163,7 +165,7 @@ async def test_hundred_megabytes_of_published_messages_pass_a_small_cache(servic
 async def test_batches_that_run_out_of_time_do_not_decode_all_waiting_messages(
     service, sizes, monkeypatch
 ):
-    monkeypatch.setattr("saferetry._consumer.processing.batch._MAX_DURATION", -1)
+    monkeypatch.setattr("saferetry._worker.consumer.processing.batch._MAX_DURATION", -1)
     define(service, service.insert, 32)
     assert await failed_among(service, 32) == []
     assert sizes == [32, 31, 16, 8, 4, *[2] * 26, 1]

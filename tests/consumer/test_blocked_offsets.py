@@ -6,7 +6,7 @@ import pymongo
 import pytest
 
 import saferetry
-from saferetry._retry.reaper import TransactionTag
+from saferetry._client.retry.reaper import TransactionTag
 from tests.consumer.waiting import both_apis
 from tests.support import eventually
 from tests.support.driving import Api, done

@@ -16,8 +16,8 @@ from pymongo.errors import DuplicateKeyError, PyMongoError
 from pymongo.results import UpdateResult
 
 from saferetry import App, outside_transaction
-from saferetry._driver import held_writes
-from saferetry._transaction import buffering
+from saferetry._client.driver import held_writes
+from saferetry._engine.transaction import buffering
 from saferetry.errors import ConfigurationError, TransactionUsageError
 from saferetry.testing import MockClient, feed, feed_async
 from tests.support import fail_command

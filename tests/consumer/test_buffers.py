@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from saferetry._consumer.processing.buffer import MessageBuffer
+from saferetry._worker.consumer.processing.buffer import MessageBuffer
 from tests.support import eventually
 from tests.support.group import TIMEOUT, numbers
 from tests.support.shop import Shop
@@ -16,7 +16,9 @@ from tests.support.shop import Shop
 def test_stalled_partitions_neither_exceed_the_limit_nor_starve_another(
     open_shop: Callable[..., Shop], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("saferetry._consumer.processing.buffer._POOL_MESSAGES", 100, raising=False)
+    monkeypatch.setattr(
+        "saferetry._worker.consumer.processing.buffer._POOL_MESSAGES", 100, raising=False
+    )
     buffers = []
 
     class Observed(MessageBuffer):
@@ -24,7 +26,7 @@ def test_stalled_partitions_neither_exceed_the_limit_nor_starve_another(
             super().__init__()
             buffers.append(self)
 
-    monkeypatch.setattr("saferetry._consumer.processing.partition.MessageBuffer", Observed)
+    monkeypatch.setattr("saferetry._worker.consumer.processing.partition.MessageBuffer", Observed)
     shop = open_shop(partitions=5)
     app = shop.app()
 

@@ -6,7 +6,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from saferetry._transaction.queues import QUEUES
+from saferetry._engine.transaction.queues import QUEUES
 from tests.support import PATIENCE, eventually
 from tests.support.group import use_consumer
 
@@ -14,7 +14,7 @@ from tests.support.group import use_consumer
 @pytest.fixture
 def shop(open_shop, monkeypatch):
     """Two partitions with one message each. Giving one up waits until its worker has ended."""
-    monkeypatch.setattr("saferetry._consumer.polling.consumer._REVOKE_TIMEOUT", 3_600)
+    monkeypatch.setattr("saferetry._worker.consumer.polling.consumer._REVOKE_TIMEOUT", 3_600)
     shop = open_shop(partitions=2)
     shop.produce(["a"], partition=0)
     shop.produce(["b"], partition=1)

@@ -11,11 +11,11 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException, Message, TopicPartition
 
 from saferetry._base.steps import run as run_steps
-from saferetry._consumer.offsets.streak import FailureStreak
-from saferetry._consumer.processing.dead_letters import DeadLetterProducer, letter_headers
-from saferetry._consumer.processing.redrive_record import RedriveRecords
-from saferetry._kafka import clients
-from saferetry._kafka.config import KafkaConfig
+from saferetry._worker.consumer.offsets.streak import FailureStreak
+from saferetry._worker.consumer.processing.dead_letters import DeadLetterProducer, letter_headers
+from saferetry._worker.consumer.processing.redrive_record import RedriveRecords
+from saferetry._worker.kafka import clients
+from saferetry._worker.kafka.config import KafkaConfig
 from saferetry.errors import ConnectionFailure, SafeRetryError
 from tests.cli.shop_commands import store_offset
 from tests.consumer.dead_letters import (
@@ -100,7 +100,9 @@ def test_pending_letter_without_a_topic_waits_out_retry_on_and_outages(shop, mon
     shorten_backoff(monkeypatch, 0.0, "PARTITION")
     stage_pending_letter(shop)
     app = shop.app()
-    monkeypatch.setattr("saferetry._consumer.processing.execution.PATIENCE", -1)  # no quick rerun
+    monkeypatch.setattr(
+        "saferetry._worker.consumer.processing.execution.PATIENCE", -1
+    )  # no quick rerun
     errors = [error("down")]
 
     @app.topic(shop.name, retry_on=TimeoutError)

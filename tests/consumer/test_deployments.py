@@ -13,7 +13,7 @@ from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, OffsetSpec
 
 from saferetry import App
-from saferetry._consumer.polling import static_member
+from saferetry._worker.consumer.polling import static_member
 from saferetry.errors import SafeRetryError
 from tests.support import eventually
 from tests.support.shop import Shop

@@ -11,7 +11,7 @@ import pytest
 from pymongo.errors import OperationFailure
 
 from saferetry import outside_transaction
-from saferetry._consumer.processing.partition import Partition
+from saferetry._worker.consumer.processing.partition import Partition
 from saferetry.errors import TransactionUsageError
 from saferetry.testing import feed_async
 from tests.support import fail_command

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from confluent_kafka import OFFSET_INVALID, KafkaError, Producer
 
-from saferetry._consumer.polling.failed_fetches import FailedFetches
+from saferetry._worker.consumer.polling.failed_fetches import FailedFetches
 from saferetry.errors import SafeRetryError
 from tests.consumer.kafka_proxy import KafkaProxy
 from tests.consumer.offsets import mock_shop
@@ -18,7 +18,7 @@ __all__ = ["mock_shop"]
 
 pytestmark = pytest.mark.extended
 
-MODULE = "saferetry._consumer.polling.failed_fetches"
+MODULE = "saferetry._worker.consumer.polling.failed_fetches"
 UNLISTED, LISTED = KafkaError.UNKNOWN, KafkaError.REQUEST_TIMED_OUT
 QUICK_FETCHES = {"fetch.wait.max.ms": 10, "fetch.error.backoff.ms": 10}
 
@@ -81,7 +81,9 @@ def worker(open_shop, monkeypatch, caplog):
         clock = SimpleNamespace(monotonic=lambda: time.monotonic() + worker.skipped)
         monkeypatch.setattr(f"{MODULE}.clock", clock)
         monkeypatch.setattr(f"{MODULE}._PAUSE", 0.02)
-        monkeypatch.setattr("saferetry._consumer.polling.consumer._FETCH_WARNING_INTERVAL", 0)
+        monkeypatch.setattr(
+            "saferetry._worker.consumer.polling.consumer._FETCH_WARNING_INTERVAL", 0
+        )
         yield worker
 
 
@@ -112,7 +114,7 @@ def test_a_listed_error_that_lasts_makes_the_worker_unready_until_it_passes(work
 
 
 def test_an_error_that_librdkafka_does_not_report_makes_the_worker_unready(worker, monkeypatch):
-    monkeypatch.setattr("saferetry._consumer.polling.consumer._COMMIT_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._worker.consumer.polling.consumer._COMMIT_INTERVAL", 0)
     monkeypatch.setattr(f"{MODULE}._GRACE", 0.2)
     with worker.running():
         worker.process(["before"])
@@ -153,8 +155,8 @@ def test_errors_between_answered_fetches_do_not_add_up(worker, caplog, is_idle):
 
 
 def test_a_broker_that_fails_fetches_is_not_asked_for_the_lag_too(worker, monkeypatch):
-    monkeypatch.setattr("saferetry._consumer.polling.consumer._LAG_INTERVAL", 0)
-    monkeypatch.setattr("saferetry._consumer.polling.consumer._COMMIT_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._worker.consumer.polling.consumer._LAG_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._worker.consumer.polling.consumer._COMMIT_INTERVAL", 0)
     monkeypatch.setattr(f"{MODULE}._PAUSE", 0.3)
     with worker.running():
         worker.process(["before"])

@@ -72,7 +72,9 @@ def test_pending_dead_letter_is_sent_at_the_next_start(shop: Shop) -> None:
     app = shop.app()
     add_failing_handler(shop, app, {2})
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("saferetry._consumer.processing.dead_letters.DeadLetterProducer.send", _crash)
+        patch.setattr(
+            "saferetry._worker.consumer.processing.dead_letters.DeadLetterProducer.send", _crash
+        )
         with pytest.raises(SystemExit):
             shop.run(app)
     shop.consume(app)
@@ -121,7 +123,7 @@ def test_message_that_reuses_an_idempotency_key_is_dead_lettered(shop: Shop) -> 
 def test_message_whose_replays_keep_diverging_is_dead_lettered(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("saferetry._attempt.attempt._MAX_DIVERGED_REPLAYS", 2)
+    monkeypatch.setattr("saferetry._engine.attempt.attempt._MAX_DIVERGED_REPLAYS", 2)
     shop.db.stock.insert_many({"_id": number} for number in range(100))
     shop.produce(["random", "plain"])
     app = shop.app()

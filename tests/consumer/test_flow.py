@@ -7,11 +7,11 @@ from types import SimpleNamespace
 import pytest
 from confluent_kafka import KafkaError, Message
 
-from saferetry._consumer.offsets.store import OffsetStore
-from saferetry._consumer.polling.consumer import GroupConsumer
-from saferetry._consumer.polling.fetcher import Fetcher
-from saferetry._consumer.polling.flow import FlowControl
-from saferetry._consumer.processing.buffer import MessageBuffer
+from saferetry._worker.consumer.offsets.store import OffsetStore
+from saferetry._worker.consumer.polling.consumer import GroupConsumer
+from saferetry._worker.consumer.polling.fetcher import Fetcher
+from saferetry._worker.consumer.polling.flow import FlowControl
+from saferetry._worker.consumer.processing.buffer import MessageBuffer
 from tests.support import eventually
 from tests.support.group import TIMEOUT
 
@@ -115,8 +115,8 @@ class Simulation:
 
 @pytest.fixture
 def simulate(driven_clock, monkeypatch):
-    monkeypatch.setattr("saferetry._consumer.processing.buffer._POOL_MESSAGES", POOL)
-    monkeypatch.setattr("saferetry._consumer.processing.buffer._MAX_MESSAGES", POOL // 4)
+    monkeypatch.setattr("saferetry._worker.consumer.processing.buffer._POOL_MESSAGES", POOL)
+    monkeypatch.setattr("saferetry._worker.consumer.processing.buffer._MAX_MESSAGES", POOL // 4)
     return lambda ends: Simulation(driven_clock, ends)
 
 
@@ -212,7 +212,7 @@ def test_broker_sends_a_backlog_once(shop):
     ids=["value", "key", "headers"],
 )
 def test_every_part_of_a_message_counts_towards_the_memory(simulate, monkeypatch, content):
-    monkeypatch.setattr("saferetry._consumer.processing.buffer._POOL_BYTES", 10_000)
+    monkeypatch.setattr("saferetry._worker.consumer.processing.buffer._POOL_BYTES", 10_000)
     simulation = simulate([100])
     simulation.deliver()
     (fetcher,) = simulation.fetchers

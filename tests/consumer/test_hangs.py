@@ -16,8 +16,8 @@ from pymongo.monitoring import CommandListener
 import saferetry
 from saferetry import events
 from saferetry._base import clock
-from saferetry._consumer.offsets.waits import MongoDBWait
-from saferetry._consumer.polling.hangs import HangWatch
+from saferetry._worker.consumer.offsets.waits import MongoDBWait
+from saferetry._worker.consumer.polling.hangs import HangWatch
 from saferetry.errors import SafeRetryError
 from tests.consumer.waiting import both_apis
 from tests.support import PATIENCE, eventually, fail_command, hold_inserts
@@ -128,7 +128,7 @@ def test_a_stalled_statement_makes_the_worker_unready_until_it_ends(worker, shop
 
 def test_a_stalled_lookup_between_two_statements_is_excused(worker, shop, admin, monkeypatch):
     """After a conflict, the transaction checks whether another worker has done its work."""
-    monkeypatch.setattr("saferetry._transaction.transaction._SLOW_STATEMENT", 0)
+    monkeypatch.setattr("saferetry._engine.transaction.transaction._SLOW_STATEMENT", 0)
     faults = ExitStack()
     steps = []
 

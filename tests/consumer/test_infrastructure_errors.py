@@ -7,7 +7,7 @@ import pytest
 from pymongo.errors import OperationFailure, PyMongoError
 
 from saferetry import App
-from saferetry._driver.topology import election_id_of, has_failed_over
+from saferetry._client.driver.topology import election_id_of, has_failed_over
 from tests.support import eventually, fail_command
 from tests.support.clock import shorten_backoff
 from tests.support.elections import hold_election

@@ -7,7 +7,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 from saferetry import App, Message, header
-from saferetry._registry import registry_of
+from saferetry._worker.registry import registry_of
 from saferetry.errors import ConfigurationError
 from saferetry.testing import make_message
 from tests.support import random_name

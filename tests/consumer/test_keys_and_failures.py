@@ -9,8 +9,8 @@ from contextvars import Context
 import pytest
 
 from saferetry import events, outside_transaction
-from saferetry._consumer.processing.execution import BatchExecutor
-from saferetry._consumer.processing.partition import Partition
+from saferetry._worker.consumer.processing.execution import BatchExecutor
+from saferetry._worker.consumer.processing.partition import Partition
 from saferetry.errors import KeyReusedError
 from saferetry.testing._consumer import _EagerPartition
 from tests.consumer.keyed import each_mode, ledger, mode, payment
@@ -76,7 +76,7 @@ async def test_message_that_is_undone_alone_takes_effect_when_it_runs_again(ledg
 
 @pytest.mark.parametrize("mode", ["shared", "buffered"])
 async def test_batch_that_ends_early_records_only_what_it_has_reached(ledger, service, monkeypatch):
-    monkeypatch.setattr("saferetry._consumer.processing.batch._MAX_DURATION", -1)
+    monkeypatch.setattr("saferetry._worker.consumer.processing.batch._MAX_DURATION", -1)
     ledger.define()
     await ledger.feed(*(payment(each) for each in "abacdefghijklmnop"))
     assert ledger.rows == ledger.keys == list("abcdefghijklmnop")
@@ -180,7 +180,7 @@ async def test_slow_batch_that_loses_a_race_goes_on_at_once(
     ledger.define()
     await ledger.feed(payment("warm-up"))
     # Any batch counts as slow, and another partition needs its worker.
-    monkeypatch.setattr("saferetry._consumer.processing.partition.PATIENCE", -1)
+    monkeypatch.setattr("saferetry._worker.consumer.processing.partition.PATIENCE", -1)
     monkeypatch.setattr(BatchExecutor, "_may_rerun", lambda *_: False)
     monkeypatch.setattr(_EagerPartition, "_pause_after", Partition._pause_after)
     let_rival_overtake(ledger, payment("a", partition=1))

@@ -10,10 +10,10 @@ from contextlib import ExitStack
 import pytest
 
 from saferetry import AsyncMongoClient
-from saferetry._consumer.processing.keys_in_flight import KeysInFlight
+from saferetry._worker.consumer.processing.keys_in_flight import KeysInFlight
 from tests.support import PATIENCE, eventually
 
-EXECUTION = "saferetry._consumer.processing.execution"
+EXECUTION = "saferetry._worker.consumer.processing.execution"
 
 
 def open_with(open_shop, *logs):

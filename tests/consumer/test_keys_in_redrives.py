@@ -5,8 +5,8 @@ from collections import Counter
 import pytest
 
 from saferetry import header
-from saferetry._consumer.admin.redrive import LetterFilter
-from saferetry._consumer.offsets.letter_state import RedriveState
+from saferetry._worker.consumer.admin.redrive import LetterFilter
+from saferetry._worker.consumer.offsets.letter_state import RedriveState
 from saferetry.errors import KeyReusedError
 from tests.consumer.dead_letters import open_queue, produce
 from tests.consumer.keyed import MODES, each_mode

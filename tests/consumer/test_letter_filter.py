@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from saferetry._consumer.admin.redrive import LetterFilter
+from saferetry._worker.consumer.admin.redrive import LetterFilter
 from saferetry.testing import make_message
 
 NAMES = ["RefusedInRecordError", "TransactionUsageError"]

@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import NewPartitions, NewTopic
 
-from saferetry._consumer.admin.seek import positions, set_offsets
+from saferetry._worker.consumer.admin.seek import positions, set_offsets
 from saferetry.errors import SafeRetryError
 from tests.consumer.offsets import produce_anew
 from tests.support import eventually
@@ -185,7 +185,7 @@ def test_lag_reaches_zero_behind_markers_and_aborted_messages(shop: Shop) -> Non
 def test_lag_keeps_growing_while_the_buffer_is_full(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("saferetry._consumer.processing.buffer._MAX_MESSAGES", 2)
+    monkeypatch.setattr("saferetry._worker.consumer.processing.buffer._MAX_MESSAGES", 2)
     app = shop.app()
     release = threading.Event()
 

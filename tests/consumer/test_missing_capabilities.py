@@ -3,9 +3,9 @@
 import pytest
 from pymongo.errors import OperationFailure
 
-from saferetry._attempt.model import Failed
-from saferetry._attempt.verdict import Verdict, decide
 from saferetry._base.logins import is_rejected_login
+from saferetry._engine.attempt.model import Failed
+from saferetry._engine.attempt.verdict import Verdict, decide
 from tests.support import eventually, fail_command
 
 COSMOS_WRAPPER = (

@@ -15,8 +15,8 @@ from confluent_kafka.admin import AdminClient
 from pymongo import WriteConcern
 
 from saferetry import App, MongoClient
-from saferetry._consumer.polling.commits import OffsetCommitter
-from saferetry._consumer.processing.partition import Partition
+from saferetry._worker.consumer.polling.commits import OffsetCommitter
+from saferetry._worker.consumer.processing.partition import Partition
 from saferetry.errors import SafeRetryError
 from tests.support import eventually
 from tests.support.decoders import DISTORTING_REGISTRY
@@ -51,7 +51,7 @@ def test_running_consumer_reprocesses_messages_after_a_backup_is_restored(
     max_batch_size: int,
     buffer_size: int,
 ) -> None:
-    monkeypatch.setattr("saferetry._consumer.processing.buffer._MAX_MESSAGES", buffer_size)
+    monkeypatch.setattr("saferetry._worker.consumer.processing.buffer._MAX_MESSAGES", buffer_size)
     app = shop.app()
     shop.add_insert_handler(app, max_batch_size=max_batch_size)
     shop.produce(range(100))
@@ -157,7 +157,7 @@ def test_batch_is_discarded_when_a_concurrent_consumer_has_processed_it(
 def test_batch_stops_at_a_conflict_with_a_consumer_that_has_processed_it(
     shop: Shop, monkeypatch
 ) -> None:
-    monkeypatch.setattr("saferetry._transaction.transaction._SLOW_STATEMENT", -math.inf)
+    monkeypatch.setattr("saferetry._engine.transaction.transaction._SLOW_STATEMENT", -math.inf)
     shop.db.totals.insert_one({"n": 0})
     shop.produce(range(1))
     app = shop.app()

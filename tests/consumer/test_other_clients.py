@@ -17,7 +17,7 @@ from faststream.kafka.annotations import KafkaBroker as InjectedBroker
 from faststream.kafka.message import FAKE_CONSUMER
 
 import saferetry
-from saferetry._identity.messages import message_of
+from saferetry._handlers.identity.messages import message_of
 from saferetry.errors import ConfigurationError
 from saferetry.testing import AsyncMockClient
 from tests.support import PATIENCE

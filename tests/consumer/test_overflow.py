@@ -6,7 +6,7 @@ from contextvars import Context
 
 import pytest
 
-from saferetry._transaction.sender import StatementSender
+from saferetry._engine.transaction.sender import StatementSender
 from saferetry.testing import feed_async
 from tests.support import Fault, fail_command
 from tests.support.service import whole_batches

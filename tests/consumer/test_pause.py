@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from saferetry._consumer.processing.partition import Pause
+from saferetry._worker.consumer.processing.partition import Pause
 
 STEP = 0.25  # seconds
 

@@ -7,9 +7,9 @@ from unittest.mock import Mock
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from saferetry._consumer.polling.consumer import poll_many
-from saferetry._consumer.polling.fetcher import assign_paused, wake_fetching_threads
-from saferetry._kafka.config import KafkaConfig
+from saferetry._worker.consumer.polling.consumer import poll_many
+from saferetry._worker.consumer.polling.fetcher import assign_paused, wake_fetching_threads
+from saferetry._worker.kafka.config import KafkaConfig
 from tests.support import eventually
 from tests.support.shop import consumer_settings
 

@@ -15,13 +15,13 @@ from unittest import mock
 import pytest
 from confluent_kafka import KafkaError, Message
 
-from saferetry._consumer.admin.reading import read_topic
-from saferetry._consumer.admin.redrive import LetterFilter
-from saferetry._consumer.admin.seek import positions, set_offsets
-from saferetry._consumer.offsets.letter_state import RedriveState
-from saferetry._consumer.processing.dead_letters import letter_headers, parse_letter
-from saferetry._kafka import clients
-from saferetry._kafka.config import KafkaConfig
+from saferetry._worker.consumer.admin.reading import read_topic
+from saferetry._worker.consumer.admin.redrive import LetterFilter
+from saferetry._worker.consumer.admin.seek import positions, set_offsets
+from saferetry._worker.consumer.offsets.letter_state import RedriveState
+from saferetry._worker.consumer.processing.dead_letters import letter_headers, parse_letter
+from saferetry._worker.kafka import clients
+from saferetry._worker.kafka.config import KafkaConfig
 from saferetry.errors import SafeRetryError
 from tests.consumer.dead_letters import (
     add_failing_handler,
@@ -37,7 +37,7 @@ pytestmark = pytest.mark.slow  # starts many processes
 @pytest.fixture
 def command(shop, mongod):
     def run(verb, *options, app="sync_app", **environment):
-        program = [sys.executable, "-c", "from saferetry._cli.main import main; main()"]
+        program = [sys.executable, "-c", "from saferetry._tools.cli.main import main; main()"]
         target = [f"tests.consumer.fixed_service:{app}", "--kafka", shop.kafka.address]
         environment.update(SHOP_NAME=shop.name, SHOP_DATABASE=shop.db.name, SHOP_URI=mongod.uri)
         return subprocess.run(

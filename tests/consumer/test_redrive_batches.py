@@ -13,15 +13,15 @@ from pymongo.errors import PyMongoError
 
 from saferetry import App, AsyncMongoClient, MongoClient
 from saferetry._base.steps import run
-from saferetry._consumer.admin.digests import DigestTable
-from saferetry._consumer.admin.redrive import DeadLetterQueue
-from saferetry._consumer.admin.redriver import Entry
-from saferetry._consumer.offsets.letter_state import RedriveState
-from saferetry._consumer.processing import batch
-from saferetry._consumer.processing.dead_letters import StoredDeadLetter
-from saferetry._consumer.processing.redrive_record import RedriveRecords
-from saferetry._registry import registry_of
-from saferetry._runtime.blocking import step_runner_for
+from saferetry._worker.consumer.admin.digests import DigestTable
+from saferetry._worker.consumer.admin.redrive import DeadLetterQueue
+from saferetry._worker.consumer.admin.redriver import Entry
+from saferetry._worker.consumer.offsets.letter_state import RedriveState
+from saferetry._worker.consumer.processing import batch
+from saferetry._worker.consumer.processing.dead_letters import StoredDeadLetter
+from saferetry._worker.consumer.processing.redrive_record import RedriveRecords
+from saferetry._worker.registry import registry_of
+from saferetry._worker.runtime.blocking import step_runner_for
 from saferetry.errors import SafeRetryError
 from tests.support import PATIENCE, random_name
 from tests.support.commands import CommandLog

@@ -10,9 +10,9 @@ import pytest
 from confluent_kafka import Message, TopicPartition
 from pymongo import WriteConcern
 
-from saferetry._consumer.offsets.landmark import Landmark, LandmarkHistory
-from saferetry._consumer.polling.topic_watch import TopicWatch
-from saferetry._kafka.cluster import Cluster, ClusterInfo
+from saferetry._worker.consumer.offsets.landmark import Landmark, LandmarkHistory
+from saferetry._worker.consumer.polling.topic_watch import TopicWatch
+from saferetry._worker.kafka.cluster import Cluster, ClusterInfo
 from saferetry.errors import SafeRetryError
 from tests.cli.inspected import REFERENCE, expose
 from tests.cli.runner import run_cli
@@ -116,7 +116,7 @@ def test_a_consumer_that_still_runs_on_the_former_cluster_stops(operator, presen
     ):
         eventually(lambda: operator.shop.stored_offsets == {0: 1}, TIMEOUT)
         with monkeypatch.context() as patch:
-            describe = "saferetry._consumer.admin.seek.describe_cluster"
+            describe = "saferetry._worker.consumer.admin.seek.describe_cluster"
             patch.setattr(describe, lambda kafka, topics: as_mirror(Cluster(kafka, topics)))
             operator.seek(1)
         operator.produce(1, 2)

@@ -17,8 +17,8 @@ from pymongo.errors import OperationFailure, PyMongoError
 
 import saferetry
 from saferetry import App
-from saferetry._consumer.offsets.assignment import StartResolver
-from saferetry._consumer.polling.fetcher import Fetcher
+from saferetry._worker.consumer.offsets.assignment import StartResolver
+from saferetry._worker.consumer.polling.fetcher import Fetcher
 from saferetry.errors import ConfigurationError, SafeRetryError
 from tests.conftest import RawClient
 from tests.support import PATIENCE, Mongod, eventually, fail_command
@@ -277,7 +277,7 @@ def test_primary_outage_longer_than_the_retry_budget_loses_no_message(
 def test_idle_consumer_survives_a_primary_outage(
     shop: Shop, admin: RawClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("saferetry._consumer.processing.partition._IDLE_CHECK_INTERVAL", 0.1)
+    monkeypatch.setattr("saferetry._worker.consumer.processing.partition._IDLE_CHECK_INTERVAL", 0.1)
     app = shop.app(handler_retry_ms=500, retry_ms=200)
     shop.add_insert_handler(app)
     shop.produce(range(3))

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from saferetry._consumer.processing.scheduler import Scheduler
+from saferetry._worker.consumer.processing.scheduler import Scheduler
 from tests.support import PATIENCE, eventually
 
 

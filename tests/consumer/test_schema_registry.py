@@ -39,11 +39,11 @@ from google.rpc.http_pb2 import HttpHeader, HttpResponse
 from saferetry import App, AsyncMongoClient, Message
 from saferetry._base import clock
 from saferetry._base.steps import run
-from saferetry._consumer.admin.redrive import LetterFilter
-from saferetry._consumer.processing.execution import BatchExecutor
 from saferetry._error_details import reason_of
-from saferetry._kafka.registry_check import check_registry_client
-from saferetry._registry import registry_of
+from saferetry._worker.consumer.admin.redrive import LetterFilter
+from saferetry._worker.consumer.processing.execution import BatchExecutor
+from saferetry._worker.kafka.registry_check import check_registry_client
+from saferetry._worker.registry import registry_of
 from saferetry.errors import ConfigurationError, SafeRetryError
 from saferetry.testing import AsyncMockClient, MockClient, drain, feed, feed_async, make_message
 from tests.consumer.dead_letters import open_queue

@@ -5,25 +5,27 @@ from unittest.mock import Mock
 import pymongo
 from confluent_kafka import KafkaError
 
-from saferetry._consumer.polling.membership import Membership
-from saferetry._consumer.polling.topic_watch import TopicReplacedError, TopicWatch
-from saferetry._kafka import clients
-from saferetry._kafka.config import KafkaConfig
-from saferetry._kafka.errors import TokenUnavailableError
-from saferetry._lab.ports import reserve_port
-from saferetry._runtime.status import StatusReporter
+from saferetry._tools.lab.ports import reserve_port
+from saferetry._worker.consumer.polling.membership import Membership
+from saferetry._worker.consumer.polling.topic_watch import TopicReplacedError, TopicWatch
+from saferetry._worker.kafka import clients
+from saferetry._worker.kafka.config import KafkaConfig
+from saferetry._worker.kafka.errors import TokenUnavailableError
+from saferetry._worker.runtime.status import StatusReporter
 from tests.consumer.waiting import both_apis, impatient, pauses, troubled_app
 from tests.support import eventually, fail_command
 
 __all__ = ["impatient", "pauses"]
 
-LONG_WAIT = "saferetry._consumer.processing.partition._LONG_WAIT"
+LONG_WAIT = "saferetry._worker.consumer.processing.partition._LONG_WAIT"
 MAX_TIME_EXPIRED = 50
 
 
 def check_ready_while_paused(shop, app, pauses, monkeypatch, caplog):
     monkeypatch.setattr(LONG_WAIT, 0)
-    monkeypatch.setattr("saferetry._consumer.processing.partition._PAUSE_WARNING_INTERVAL", 0)
+    monkeypatch.setattr(
+        "saferetry._worker.consumer.processing.partition._PAUSE_WARNING_INTERVAL", 0
+    )
     shop.produce([1])
     with shop.running(app):
         eventually(lambda: len(pauses) > 3 and app.status().ready)
@@ -96,7 +98,7 @@ def test_a_consumer_that_is_replaced_says_that_it_waits_for_a_token(shop, monkey
 
 
 def test_a_missing_primary_is_reported_with_the_drivers_error(shop, admin, monkeypatch):
-    monkeypatch.setattr("saferetry._consumer.polling.consumer._ELECTION_GRACE", 0)
+    monkeypatch.setattr("saferetry._worker.consumer.polling.consumer._ELECTION_GRACE", 0)
     app = shop.app()
     shop.add_insert_handler(app)
     commands = ["hello", "isMaster", "find", "aggregate", "distinct"]

@@ -8,7 +8,7 @@ import pytest
 
 from saferetry import events
 from saferetry._base.steps import run
-from saferetry._consumer.offsets.store import OffsetStore
+from saferetry._worker.consumer.offsets.store import OffsetStore
 from saferetry.errors import SafeRetryError
 from tests.conftest import RawClient
 from tests.consumer.offsets import (

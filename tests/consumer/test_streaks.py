@@ -7,8 +7,8 @@ from confluent_kafka import Message
 
 from saferetry import App, MongoClient
 from saferetry._base.steps import run
-from saferetry._consumer.offsets.streak import read_streaks
-from saferetry._registry import registry_of
+from saferetry._worker.consumer.offsets.streak import read_streaks
+from saferetry._worker.registry import registry_of
 from saferetry.errors import SafeRetryError
 from saferetry.testing import make_message
 from saferetry.testing._consumer import MemoryConsumer

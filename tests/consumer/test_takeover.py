@@ -14,7 +14,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 
 import saferetry
 from saferetry._base.steps import run
-from saferetry._consumer.offsets.store import OffsetStore, offsets_collection
+from saferetry._worker.consumer.offsets.store import OffsetStore, offsets_collection
 from saferetry.testing import feed, make_message
 from tests.consumer.recipe_proof import PROGRAMS, TAKEOVER_RECIPE
 from tests.consumer.waiting import both_apis
@@ -30,7 +30,7 @@ COUNT = 12
 EVENT_TIME = int(1000 * dt.datetime.now(dt.UTC).timestamp())  # recent, so that retention keeps it
 
 
-@mock.patch.dict("saferetry._identity.names._owners", clear=True)  # as in another process
+@mock.patch.dict("saferetry._handlers.identity.names._owners", clear=True)  # as in another process
 def apply_in_loop(shop, messages, *, name="add", **options):
     """Do what a loop does before it commits."""
     app = shop.app()
@@ -93,7 +93,7 @@ def test_recorded_messages_are_skipped_in_any_order(shop, caplog, api_name, opti
 
 
 def test_a_record_is_found_beyond_look_ups_that_find_none(shop, monkeypatch):
-    monkeypatch.setattr("saferetry._consumer.processing.partition._LOOK_AHEAD", 2)
+    monkeypatch.setattr("saferetry._worker.consumer.processing.partition._LOOK_AHEAD", 2)
     apply_in_loop(shop, produce(shop)[-1:])
     shop.consume(worker(shop))
     assert_applied_once(shop)
@@ -256,7 +256,7 @@ def test_a_namesakes_records_count_only_after_a_loop_in_the_same_group(shop, is_
     messages = produce(shop)
     app = shop.app()
     written = app.client[shop.db.name]["effects" if is_same_group else "audit"]
-    with mock.patch.dict("saferetry._identity.names._owners", clear=True):
+    with mock.patch.dict("saferetry._handlers.identity.names._owners", clear=True):
 
         @app.once()
         def add(message):
@@ -277,7 +277,7 @@ def test_a_namesakes_records_do_not_count_after_a_tool_has_set_a_workers_offset(
     shop.produce([1, 2, 3])
     messages = shop.read(shop.name, 4)
     app = shop.app()
-    with mock.patch.dict("saferetry._identity.names._owners", clear=True):
+    with mock.patch.dict("saferetry._handlers.identity.names._owners", clear=True):
 
         @app.once()
         def add(message):

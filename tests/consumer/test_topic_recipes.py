@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from saferetry._kafka.config import settings_from_environment
+from saferetry._worker.kafka.config import settings_from_environment
 from tests.cli.shop_commands import cli, text_of
 from tests.support import eventually
 from tests.support.manual import ROOT

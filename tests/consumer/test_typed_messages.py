@@ -21,10 +21,10 @@ from confluent_kafka.serialization import MessageField, SerializationContext, St
 from google.rpc.http_pb2 import HttpHeader
 
 from saferetry import App, AsyncMongoClient, Message
-from saferetry._attempt.model import Failed, Retry, Unavailable
 from saferetry._base.steps import run
-from saferetry._consumer.decoding import Decoder, outcome_of
-from saferetry._driver.binding import current_transaction
+from saferetry._client.driver.binding import current_transaction
+from saferetry._engine.attempt.model import Failed, Retry, Unavailable
+from saferetry._worker.consumer.decoding import Decoder, outcome_of
 from saferetry.errors import ConfigurationError, ConnectionFailure
 from tests.consumer.registry import DISCONNECT, registry
 from tests.support import eventually

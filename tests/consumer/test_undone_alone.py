@@ -10,8 +10,8 @@ import pytest
 from pymongo.errors import AutoReconnect
 
 import saferetry
-from saferetry._consumer.admin.seek import positions, set_offsets
-from saferetry._driver.binding import current_transaction
+from saferetry._client.driver.binding import current_transaction
+from saferetry._worker.consumer.admin.seek import positions, set_offsets
 from saferetry.testing import feed_async
 from tests.runtime.telemetry import finished_spans
 from tests.support.clock import shorten_backoff

@@ -8,9 +8,9 @@ import pymongo
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from saferetry._consumer.processing.dead_letters import DeadLetterProducer
-from saferetry._lab.ports import reserve_port
-from saferetry._transaction.transaction import ServerTransaction
+from saferetry._engine.transaction.transaction import ServerTransaction
+from saferetry._tools.lab.ports import reserve_port
+from saferetry._worker.consumer.processing.dead_letters import DeadLetterProducer
 from saferetry.errors import SafeRetryError
 from tests.consumer.waiting import both_apis, impatient, pauses, troubled_app
 from tests.support import PATIENCE, eventually, fail_command
@@ -118,7 +118,7 @@ def test_unacknowledged_dead_letter_holds_up_only_its_partition(shop, pauses, mo
 
 
 def test_slow_handler_keeps_its_replay_while_another_partition_waits(shop, admin, monkeypatch):
-    monkeypatch.setattr("saferetry._consumer.processing.execution.PATIENCE", 2.0)
+    monkeypatch.setattr("saferetry._worker.consumer.processing.execution.PATIENCE", 2.0)
 
     def work_slowly(db):
         db.other.find_one()
@@ -192,7 +192,7 @@ def test_revocation_leaves_a_running_handler_its_replay(shop, admin, monkeypatch
         time.sleep(0.2)
         db.other.distinct("n")
 
-    monkeypatch.setattr("saferetry._consumer.processing.execution.PATIENCE", PATIENCE)
+    monkeypatch.setattr("saferetry._worker.consumer.processing.execution.PATIENCE", PATIENCE)
     app, calls = troubled_app(shop, fail_once_revoked)
     is_revoking, _ = reassign_when(monkeypatch, shop, lambda: calls)
     shop.produce(["slow"])
@@ -204,7 +204,7 @@ def test_revocation_leaves_a_running_handler_its_replay(shop, admin, monkeypatch
 
 
 def test_handler_that_outlasts_a_revocation_is_not_overtaken_and_ends_the_run(shop, monkeypatch):
-    monkeypatch.setattr("saferetry._consumer.polling.consumer._REVOKE_SHARE", 0.0)
+    monkeypatch.setattr("saferetry._worker.consumer.polling.consumer._REVOKE_SHARE", 0.0)
     release = threading.Event()
     app, calls = troubled_app(shop, lambda _: release.wait(2 * TIMEOUT), transaction=False)
     reassign_when(monkeypatch, shop, lambda: calls)

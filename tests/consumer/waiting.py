@@ -14,7 +14,7 @@ both_apis = pytest.mark.parametrize("api_name", ["sync", "async"])
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
     for module in ("execution", "failures", "partition"):
-        monkeypatch.setattr(f"saferetry._consumer.processing.{module}.PATIENCE", 0.1)
+        monkeypatch.setattr(f"saferetry._worker.consumer.processing.{module}.PATIENCE", 0.1)
     shorten_backoff(monkeypatch, 0.1, "PARTITION")
 
 

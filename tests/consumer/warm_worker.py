@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from confluent_kafka import OFFSET_BEGINNING, Consumer, Message, TopicPartition
 
 from saferetry import App, MongoClient
-from saferetry._consumer.admin.redrive import DeadLetterQueue, LetterFilter
-from saferetry._registry import registry_of
+from saferetry._worker.consumer.admin.redrive import DeadLetterQueue, LetterFilter
+from saferetry._worker.registry import registry_of
 
 WARM_UP = 300  # ordinary messages
 

@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from saferetry._lab import binaries
-from saferetry._lab.binaries import RELEASES, find_mongod, version_of
+from saferetry._tools.lab import binaries
+from saferetry._tools.lab.binaries import RELEASES, find_mongod, version_of
 from tests.support import LabError
 
 

@@ -7,13 +7,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from saferetry._lab import ports
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.lab import ports
+from saferetry._tools.lab.ports import reserve_port
 from tests.support import LabError
 
 RESERVE_AND_WAIT = """
 import sys
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.lab.ports import reserve_port
 print(*(reserve_port() for _ in range(500)), flush=True)
 sys.stdin.read()
 """

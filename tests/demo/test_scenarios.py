@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from saferetry._demo.scenarios import ship_and_be_killed
+from saferetry._tools.demo.scenarios import ship_and_be_killed
 from tests.support import LabError
 
 

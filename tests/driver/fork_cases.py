@@ -22,10 +22,10 @@ import pytest
 from pymongo.errors import InvalidOperation, ServerSelectionTimeoutError
 
 from saferetry import AsyncMongoClient, MongoClient
-from saferetry._retry import reaper
-from saferetry._runtime.signals import stop_on_signals
-from saferetry._transaction.queues import QUEUES
-from saferetry._transaction.watchdog import Watchdog
+from saferetry._client.retry import reaper
+from saferetry._engine.transaction.queues import QUEUES
+from saferetry._engine.transaction.watchdog import Watchdog
+from saferetry._worker.runtime.signals import stop_on_signals
 from saferetry.kafka import Budget, PollBudget
 from tests.support.queues import request
 from tests.support.srv import SrvName

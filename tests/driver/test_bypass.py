@@ -12,7 +12,7 @@ from pymongo import InsertOne, WriteConcern
 from pymongo.errors import InvalidOperation
 
 from saferetry import Settings
-from saferetry._driver import bypass
+from saferetry._client.driver import bypass
 from saferetry.errors import TransactionUsageError
 from tests.support.driving import done
 from tests.support.service import async_only

@@ -9,8 +9,8 @@ import pymongo
 import pytest
 
 import saferetry
-from saferetry._cli.doctor import examine
-from saferetry._driver import check
+from saferetry._client.driver import check
+from saferetry._tools.cli.doctor import examine
 from saferetry.errors import DriverMismatchError
 
 PYPROJECT = Path(__file__).parents[2] / "pyproject.toml"

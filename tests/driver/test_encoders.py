@@ -24,8 +24,8 @@ from pymongo.errors import (
     ServerSelectionTimeoutError,
 )
 
-from saferetry._lab.ports import reserve_port
-from saferetry._retry.guard import write_comparison
+from saferetry._client.retry.guard import write_comparison
+from saferetry._tools.lab.ports import reserve_port
 from saferetry.errors import RetryRefusedError
 from tests.support.driving import done
 

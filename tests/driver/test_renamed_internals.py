@@ -9,7 +9,7 @@ from pymongo.asynchronous.client_bulk import _AsyncClientBulk
 from pymongo.synchronous.bulk import _Bulk
 from pymongo.synchronous.client_bulk import _ClientBulk
 
-from saferetry._driver.check import check_driver
+from saferetry._client.driver.check import check_driver
 from saferetry.errors import DriverMismatchError
 
 

@@ -1,4 +1,4 @@
-"""Only the package `_driver` may use PyMongo's private names."""
+"""Only the package `_client.driver` may use PyMongo's private names."""
 
 import ast
 from pathlib import Path
@@ -27,8 +27,8 @@ def test_private_driver_attributes_are_used_only_in_the_driver_package():
         objects = (pymongo, client, session, client.shop, client.shop.orders)
         driver_names = {name for each in objects for name in dir(each)}
     users = {
-        path.relative_to(SOURCE).parts[0]
+        path.parent.relative_to(SOURCE).as_posix()
         for path in SOURCE.rglob("*.py")
         if private_attributes(path) & driver_names
     }
-    assert users == {"_driver"}
+    assert users == {"_client/driver"}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from saferetry._driver.session import mark_dirty
+from saferetry._client.driver.session import mark_dirty
 from tests.support.driving import done
 
 pytestmark = pytest.mark.both_runners

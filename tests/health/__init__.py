@@ -1,1 +1,1 @@
-"""Tests of `saferetry._health`."""
+"""Tests of `saferetry._worker.health`."""

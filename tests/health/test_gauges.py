@@ -10,7 +10,7 @@ from confluent_kafka import KafkaError, KafkaException, Producer, TopicPartition
 from pymongo.server_api import ServerApi
 
 from saferetry import App, MongoClient
-from saferetry._consumer.offsets.in_flight import note_in_flight
+from saferetry._worker.consumer.offsets.in_flight import note_in_flight
 from saferetry.errors import SafeRetryError
 from tests.cli.inspected import REFERENCE
 from tests.cli.runner import run_cli
@@ -73,7 +73,7 @@ def test_a_skipped_message_is_reported_although_its_handler_has_no_dead_letters(
 
 
 def test_the_time_in_flight_outlives_the_process(shop, gauge, database, expose, monkeypatch):
-    monkeypatch.setattr("saferetry._consumer.polling.slow_messages._SLOW_AFTER", 0.1)
+    monkeypatch.setattr("saferetry._worker.consumer.polling.slow_messages._SLOW_AFTER", 0.1)
     released = threading.Event()
 
     def start_process():
@@ -101,7 +101,7 @@ def test_the_time_in_flight_outlives_the_process(shop, gauge, database, expose, 
         assert status(shop)["problems"] == {}  # it is only slow so far
         offsets.update_one({"row": 0}, {"$set": {"in_flight.0.since": an_hour_ago}})
         monkeypatch.setattr(
-            "saferetry._consumer.polling.slow_messages.note_in_flight", note_and_tell
+            "saferetry._worker.consumer.polling.slow_messages.note_in_flight", note_and_tell
         )
         with start_process():
             assert has_noted.wait(PATIENCE)  # this process has found the message slow too
@@ -158,7 +158,7 @@ def test_letters_still_count_as_waiting_while_kafka_cannot_be_asked(shop, app, g
     def refuse(*_):
         raise KafkaException(KafkaError(KafkaError.TOPIC_AUTHORIZATION_FAILED))
 
-    monkeypatch.setattr("saferetry._kafka.cluster.log_ranges", refuse)
+    monkeypatch.setattr("saferetry._worker.kafka.cluster.log_ranges", refuse)
     add_handler(shop, app, dead_letters=shop.dead)
     produce(shop, "bad")
     with shop.running(app):

@@ -6,8 +6,8 @@ import logging
 import pytest
 
 from saferetry import events
-from saferetry._cli.logs import _JsonFormatter
-from saferetry._runtime.status import StatusReporter
+from saferetry._tools.cli.logs import _JsonFormatter
+from saferetry._worker.runtime.status import StatusReporter
 from tests.cli.inspected import REFERENCE
 from tests.cli.runner import run_cli
 from tests.cli.shop_commands import async_app

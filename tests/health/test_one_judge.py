@@ -8,8 +8,8 @@ from unittest.mock import DEFAULT, Mock
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 
-from saferetry._cli.doctor import examine
-from saferetry._kafka import clients
+from saferetry._tools.cli.doctor import examine
+from saferetry._worker.kafka import clients
 from saferetry.errors import SafeRetryError
 from tests.cli.inspected import REFERENCE
 from tests.cli.runner import run_cli

@@ -22,8 +22,8 @@ from pymongo import UpdateOne
 from pymongo.errors import BulkWriteError
 
 from saferetry import App, Failure
-from saferetry._identity import names
-from saferetry._lab.frames import read_frame
+from saferetry._handlers.identity import names
+from saferetry._tools.lab.frames import read_frame
 from saferetry.errors import ConfigurationError, KeyReusedError
 from saferetry.testing import MockClient, deliver_twice, make_message
 from tests.support import PATIENCE, Fault, eventually, fail_command

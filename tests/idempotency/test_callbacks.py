@@ -8,8 +8,8 @@ from contextvars import Context
 import pytest
 
 from saferetry import App, best_effort_on_commit
-from saferetry._rerun_plugin.rerunner import Rerunner
-from saferetry._retry.operation_budget import has_outer_retries
+from saferetry._client.retry.operation_budget import has_outer_retries
+from saferetry._tools.rerun_plugin.rerunner import Rerunner
 from saferetry.testing import AsyncMockClient, MockClient, feed_async, lose_reply
 from tests.support import fail_command
 from tests.support.driving import done

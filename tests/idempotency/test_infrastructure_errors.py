@@ -198,7 +198,7 @@ async def test_failure_is_not_blamed_if_elections_overturn_it_until_the_time_is_
         await service.insert(key)
         raise HandlerError
 
-    monkeypatch.setattr("saferetry._attempt.confirmation.has_failed_over", has_failed_over)
+    monkeypatch.setattr("saferetry._engine.attempt.confirmation.has_failed_over", has_failed_over)
     with pytest.raises(HandlerError, match="the call can be repeated"):
         await done(handle("k"))
     assert service.runs == 2

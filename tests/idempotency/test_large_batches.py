@@ -95,7 +95,7 @@ async def test_a_conflict_that_is_a_full_cache_is_called_too_large(service, driv
 
     service.connect(handler_retry_ms=20)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("saferetry._idempotency.store.RecordStore.save", overflow)
+        patch.setattr("saferetry._handlers.idempotency.store.RecordStore.save", overflow)
         with pytest.raises(OperationFailure) as raised:
             await done(load("k"))
     (note,) = raised.value.__notes__

@@ -17,7 +17,7 @@ class SoftTimeLimitExceeded(Exception):  # noqa: N818 - Celery's name
 @pytest.fixture
 def stall(driven_clock):
     """Return a function that makes the next statement wait so long, and then be interrupted."""
-    log = "saferetry._transaction.replay.log.StatementLog.send"
+    log = "saferetry._engine.transaction.replay.log.StatementLog.send"
 
     def arrange(seconds):
         def send(_log, _operation):

@@ -52,7 +52,7 @@ async def test_outcome_is_unknown_until_the_majority_has_the_record(
     await done(pay("first"))
     app.client = hasty
     with servers.stall_replication(), monkeypatch.context() as patch:
-        patch.setattr("saferetry._transaction.durability._MAX_WAIT", 0.2)
+        patch.setattr("saferetry._engine.transaction.durability._MAX_WAIT", 0.2)
         for handler in (pay, pay, check_out):
             with pytest.raises(PyMongoError, match="outcome is unknown"):
                 await done(handler("k"))

@@ -3,7 +3,7 @@
 import pytest
 
 from saferetry import events
-from saferetry._driver.binding import bound_session
+from saferetry._client.driver.binding import bound_session
 from tests.support.driving import done
 from tests.support.handlers import HandlerError
 

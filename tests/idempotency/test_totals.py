@@ -46,7 +46,7 @@ async def test_listing_a_constant_keeps_completed_work_and_divides_the_batch(ser
     before = service.once(None)(charge)
     await done(before(poll(0, 1), 6))
     await done(before(poll(1, 2), 6))
-    monkeypatch.setattr("saferetry._identity.names._owners", {})  # as after a deployment
+    monkeypatch.setattr("saferetry._handlers.identity.names._owners", {})  # as after a deployment
     same = ("messages", "fee", "note")
     after = service.once(None, same=same, on_failure=service.api.function(keep))(charge)
 

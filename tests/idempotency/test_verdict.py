@@ -3,8 +3,8 @@
 import pytest
 from pymongo.errors import AutoReconnect, DuplicateKeyError, OperationFailure, PyMongoError
 
-from saferetry._attempt.model import Failed, Retry, Unavailable
-from saferetry._attempt.verdict import Verdict, decide
+from saferetry._engine.attempt.model import Failed, Retry, Unavailable
+from saferetry._engine.attempt.verdict import Verdict, decide
 
 DISK_FULL = OperationFailure("", 14031)
 LOGIN_REJECTED = OperationFailure("", 18)

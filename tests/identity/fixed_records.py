@@ -16,7 +16,7 @@ from types import SimpleNamespace
 from confluent_kafka import Message
 
 import saferetry
-from saferetry._idempotency.handler import Handler
+from saferetry._handlers.idempotency.handler import Handler
 from saferetry.errors import ConfigurationError
 from tests.identity.fixed_values import ID, VALUES, Holder, Order
 

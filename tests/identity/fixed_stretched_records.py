@@ -15,7 +15,7 @@ from unittest import mock
 from pydantic import Secret, SecretBytes, SecretStr
 
 from saferetry._base.steps import run
-from saferetry._idempotency.handler import Handler
+from saferetry._handlers.idempotency.handler import Handler
 from saferetry.errors import ConfigurationError
 from tests.identity.fixed_records import as_in_table, consumed
 from tests.identity.fixed_values import VALUES
@@ -38,8 +38,8 @@ def _identity(arguments, same=None):
 
 def _finished(identity):
     with (
-        mock.patch("saferetry._identity.stretching.salt_for", return_value=SALT),
-        mock.patch("saferetry._identity.stretching.os", urandom=lambda _: NONCE),
+        mock.patch("saferetry._handlers.identity.stretching.salt_for", return_value=SALT),
+        mock.patch("saferetry._handlers.identity.stretching.os", urandom=lambda _: NONCE),
     ):
         run(identity.finish(None))
     return identity

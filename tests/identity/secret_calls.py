@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 from pydantic import BaseModel, ConfigDict
 
-from saferetry._identity import slow_hashes
+from saferetry._handlers.identity import slow_hashes
 
 _real_scrypt = hashlib.scrypt
 

@@ -13,7 +13,7 @@ from freezegun.api import FakeDate
 from pydantic import BaseModel, SecretStr
 from werkzeug.datastructures import MultiDict
 
-from saferetry._identity.comparable import comparable_form
+from saferetry._handlers.identity.comparable import comparable_form
 from saferetry.errors import ConfigurationError
 
 

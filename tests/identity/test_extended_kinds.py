@@ -9,8 +9,8 @@ from pydantic import BaseModel
 from pydantic_core import MISSING
 from typing_extensions import Sentinel  # the builtin `sentinel` from Python 3.15 on
 
-from saferetry._identity.comparable import comparable_form
-from saferetry._identity.fingerprint import incomparable
+from saferetry._handlers.identity.comparable import comparable_form
+from saferetry._handlers.identity.fingerprint import incomparable
 from saferetry.errors import ConfigurationError, KeyReusedError, TransactionUsageError
 from saferetry.testing import make_message
 from tests.consumer.keyed import each_mode, ledger, mode

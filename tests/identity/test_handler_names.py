@@ -26,7 +26,7 @@ async def test_record_of_another_function_is_refused_unless_the_name_is_explicit
 
     def handler(**options: Any) -> Callable[[str], Any]:
         # Clear the registered names, as in a new process.
-        monkeypatch.setattr("saferetry._identity.names._owners", {})
+        monkeypatch.setattr("saferetry._handlers.identity.names._owners", {})
 
         @service.once(**options)
         async def handle(key: str) -> None:

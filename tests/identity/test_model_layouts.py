@@ -9,8 +9,8 @@ import pytest
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from saferetry._identity.canonical import encode
-from saferetry._identity.values import normal_number
+from saferetry._handlers.identity.canonical import encode
+from saferetry._handlers.identity.values import normal_number
 from saferetry._values import models
 
 

@@ -94,8 +94,8 @@ async def test_objects_that_share_keys_on_purpose_can_move_to_one_function(servi
     (advised_name,) = re.findall(r"name='(.+?)'", str(refusal.value))
 
     with (  # as in the process of the next deployment
-        mock.patch.dict("saferetry._identity.names._owners", clear=True),
-        mock.patch.dict("saferetry._identity.receivers._latest_runs", clear=True),
+        mock.patch.dict("saferetry._handlers.identity.names._owners", clear=True),
+        mock.patch.dict("saferetry._handlers.identity.receivers._latest_runs", clear=True),
     ):
 
         @service.once("customer", name=advised_name, same=("customer", "cents"))
@@ -302,7 +302,7 @@ async def test_the_manuals_recipe_serves_both_sinks_and_keeps_completed_work(
             service.db.rows.insert_one({"value": message.value()})
 
     Sink().handle(message(0))
-    monkeypatch.setattr("saferetry._identity.names._owners", {})  # as after a deployment
+    monkeypatch.setattr("saferetry._handlers.identity.names._owners", {})  # as after a deployment
     gc.collect()
     page = (ROOT / "docs/idempotent-handlers.md").read_text(encoding="utf-8")
     (recipe,) = [code for _, title, code in BLOCK.findall(page) if title == "sinks.py"]

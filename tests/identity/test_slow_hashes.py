@@ -11,7 +11,7 @@ import pytest
 from pydantic import SecretStr
 from pymongo.errors import OperationFailure, PyMongoError
 
-from saferetry._identity import slow_hashes
+from saferetry._handlers.identity import slow_hashes
 from tests.identity.secret_calls import Login, forget_hashes, scrypt
 from tests.support import PATIENCE
 from tests.support.driving import done

@@ -2,8 +2,8 @@
 
 import pytest
 
-from saferetry._kafka import clients
-from saferetry._kafka.config import KafkaConfig
+from saferetry._worker.kafka import clients
+from saferetry._worker.kafka.config import KafkaConfig
 
 SERVERS = {"bootstrap.servers": ""}  # so that a real client connects to nothing
 CALLBACK = "a callback"

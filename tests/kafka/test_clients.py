@@ -4,8 +4,8 @@ import logging
 
 import pytest
 
-from saferetry._kafka import clients
-from saferetry._kafka.config import KafkaConfig
+from saferetry._worker.kafka import clients
+from saferetry._worker.kafka.config import KafkaConfig
 from saferetry.errors import ConfigurationError
 from tests.kafka.client_settings import BUILDERS, CALLBACK, SERVERS, as_settings, effective
 

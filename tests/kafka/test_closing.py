@@ -4,10 +4,10 @@ import threading
 
 import pytest
 
-from saferetry._kafka import clients, cluster
-from saferetry._kafka.closing import SharedClient
-from saferetry._kafka.config import KafkaConfig
-from saferetry._outbox.relay.producer import TransactionalProducer
+from saferetry._worker.kafka import clients, cluster
+from saferetry._worker.kafka.closing import SharedClient
+from saferetry._worker.kafka.config import KafkaConfig
+from saferetry._worker.outbox.relay.producer import TransactionalProducer
 from saferetry.errors import SafeRetryError
 from tests.support import PATIENCE, eventually
 

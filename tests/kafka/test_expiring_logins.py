@@ -9,9 +9,9 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer, KafkaError, Message
 
-from saferetry._consumer.service import ConsumerService
-from saferetry._kafka import clients
-from saferetry._kafka.cluster import Cluster
+from saferetry._worker.consumer.service import ConsumerService
+from saferetry._worker.kafka import clients
+from saferetry._worker.kafka.cluster import Cluster
 from saferetry.errors import ConfigurationError, SafeRetryError
 from tests.support import PATIENCE, eventually
 from tests.support.gauges import gauge
@@ -73,8 +73,8 @@ def app(shop):
 @pytest.fixture
 def impatient(monkeypatch):
     """End a run at its first rejection, unless a broker accepts the probe."""
-    monkeypatch.setattr("saferetry._kafka.logins._ROUTINE", 0)
-    monkeypatch.setattr("saferetry._runtime.login_watch._PATIENCE", 0)
+    monkeypatch.setattr("saferetry._worker.kafka.logins._ROUTINE", 0)
+    monkeypatch.setattr("saferetry._worker.runtime.login_watch._PATIENCE", 0)
 
 
 def change_dead_letter_producer(monkeypatch, changes):
@@ -88,7 +88,7 @@ def test_an_expired_certificate_ends_the_worker_although_its_file_is_renewed(
 ):
     if waits == "short":
         request.getfixturevalue("impatient")
-        monkeypatch.setattr("saferetry._kafka.cluster.REQUEST_TIMEOUT", 2)
+        monkeypatch.setattr("saferetry._worker.kafka.cluster.REQUEST_TIMEOUT", 2)
     # The run starts with a certificate that is about to expire. So that a slow start cannot
     # matter, only the idle producer loads that one, and the other clients get its successor.
     expiry = renew(seconds=3)
@@ -149,9 +149,11 @@ def test_a_start_with_an_expired_certificate_names_it(shop, app, login, renew, m
 def test_a_waiting_dead_letter_shows_the_error_of_its_producer(
     shop, app, login, monkeypatch, caplog
 ):
-    monkeypatch.setattr("saferetry._consumer.processing.partition._LONG_WAIT", 0, raising=False)
-    monkeypatch.setattr("saferetry._consumer.processing.dead_letters.REQUEST_TIMEOUT", 0.2)
-    monkeypatch.setattr("saferetry._runtime.status._WARNING_INTERVAL", 0.5)
+    monkeypatch.setattr(
+        "saferetry._worker.consumer.processing.partition._LONG_WAIT", 0, raising=False
+    )
+    monkeypatch.setattr("saferetry._worker.consumer.processing.dead_letters.REQUEST_TIMEOUT", 0.2)
+    monkeypatch.setattr("saferetry._worker.runtime.status._WARNING_INTERVAL", 0.5)
     with closing(TcpProxy()) as proxy:
         proxy.target = shop.kafka.secure_address
         proxy.fault = lambda _number: "close"
@@ -190,7 +192,7 @@ def test_the_start_waits_if_the_groups_consumer_gets_no_token(
 
 
 def test_the_gauges_stay_while_the_token_service_is_down(shop, app, login, gauge, monkeypatch):
-    monkeypatch.setattr("saferetry._health.gauges._REST_RATIO", 0)
+    monkeypatch.setattr("saferetry._worker.health.gauges._REST_RATIO", 0)
     is_down = threading.Event()
     seen = []
 

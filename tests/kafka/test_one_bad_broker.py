@@ -6,7 +6,7 @@ import pytest
 import trustme
 from confluent_kafka.cimpl import NewTopic
 
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.lab.ports import reserve_port
 from tests.support import eventually
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster
@@ -58,7 +58,7 @@ class TlsCluster(KraftCluster):
 def test_the_other_partitions_go_on_also_after_a_restart(
     mongod, admin, database_name, monkeypatch, caplog
 ):
-    monkeypatch.setattr("saferetry._runtime.login_watch._PATIENCE", 0)
+    monkeypatch.setattr("saferetry._worker.runtime.login_watch._PATIENCE", 0)
     cluster = TlsCluster()
     with (
         Broker(cluster) as kafka,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from saferetry._kafka.origins import Origin, parse_origin, parse_prefix
+from saferetry._worker.kafka.origins import Origin, parse_origin, parse_prefix
 
 
 @pytest.mark.parametrize(

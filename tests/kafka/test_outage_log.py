@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from saferetry._kafka.logs import librdkafka_log
+from saferetry._worker.kafka.logs import librdkafka_log
 from tests.cli.project import project
 from tests.outbox.publisher import Publisher
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.extended
 def test_failed_connections_are_not_logged_one_by_one(open_shop, own_kafka, mongod, project):
     shop = open_shop(own_kafka)
     module = project.module(f"""
-        from saferetry._outbox.relay import loop
+        from saferetry._worker.outbox.relay import loop
 
         loop._PROBLEM_GRACE = 0
         kafka = {{

@@ -11,12 +11,12 @@ import trustme
 from confluent_kafka import TopicPartition
 
 from saferetry import App
-from saferetry._consumer.admin.redrive import DeadLetterQueue, LetterFilter
-from saferetry._consumer.admin.seek import positions
-from saferetry._consumer.polling.fetcher import wake_fetching_threads
-from saferetry._kafka import clients
-from saferetry._kafka.config import KafkaConfig
-from saferetry._registry import registry_of
+from saferetry._worker.consumer.admin.redrive import DeadLetterQueue, LetterFilter
+from saferetry._worker.consumer.admin.seek import positions
+from saferetry._worker.consumer.polling.fetcher import wake_fetching_threads
+from saferetry._worker.kafka import clients
+from saferetry._worker.kafka.config import KafkaConfig
+from saferetry._worker.registry import registry_of
 from saferetry.errors import SafeRetryError
 from tests.cli.project import get, project
 from tests.support import PATIENCE, eventually, fail_command
@@ -153,7 +153,7 @@ def test_the_commands_log_in_with_a_callback_from_the_apps_module(
 
 
 def test_every_command_names_a_wrong_password(kafka, shop, acls, project, mongod, monkeypatch):
-    monkeypatch.setattr("saferetry._kafka.cluster.REQUEST_TIMEOUT", 2)
+    monkeypatch.setattr("saferetry._worker.kafka.cluster.REQUEST_TIMEOUT", 2)
     login = {**kafka.create_user(acls.values()), "sasl.password": "mistyped-secret"}
     module = project.module(f"""
         kafka = {login!r}
@@ -173,7 +173,7 @@ def test_every_command_names_a_wrong_password(kafka, shop, acls, project, mongod
 
 
 def test_a_rotated_password_ends_the_worker(kafka, shop, app, acls, monkeypatch) -> None:
-    monkeypatch.setattr("saferetry._runtime.login_watch._PATIENCE", 0)
+    monkeypatch.setattr("saferetry._worker.runtime.login_watch._PATIENCE", 0)
     # Only a new connection logs in again.
     login = {**kafka.create_user(acls.values()), "connections.max.idle.ms": 2_000}
     with (
@@ -202,7 +202,7 @@ def test_a_worker_goes_through_a_token_outage_and_a_rotated_password(kafka, secu
     login |= {"session.timeout.ms": 6_000, "heartbeat.interval.ms": 500}
     module = project.module(f"""
         {OAUTH_SETTINGS.format(login=login, lifetime=6)}
-        from saferetry._runtime import login_watch
+        from saferetry._worker.runtime import login_watch
 
         login_watch._PATIENCE = 1
         app = App({shop.name!r})

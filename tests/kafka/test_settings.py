@@ -6,9 +6,9 @@ from functools import partial
 import pytest
 from confluent_kafka import KafkaError, KafkaException, Message
 
-from saferetry._consumer.processing.dead_letters import DeadLetterProducer
-from saferetry._kafka import clients
-from saferetry._kafka.config import KafkaConfig, parse_properties
+from saferetry._worker.consumer.processing.dead_letters import DeadLetterProducer
+from saferetry._worker.kafka import clients
+from saferetry._worker.kafka.config import KafkaConfig, parse_properties
 from saferetry.errors import ConfigurationError, SafeRetryError
 from tests.consumer.dead_letters import fail_all, use_dead_letter_topic
 from tests.kafka.client_settings import as_settings, effective

@@ -9,8 +9,8 @@ import confluent_kafka
 import pytest
 from confluent_kafka.cimpl import Uuid
 
-from saferetry._kafka.cluster import Cluster
-from saferetry._kafka.topic_ids import share_topic_ids
+from saferetry._worker.kafka.cluster import Cluster
+from saferetry._worker.kafka.topic_ids import share_topic_ids
 
 
 def count_ids():

@@ -12,8 +12,8 @@ from bson import DBRef
 
 from saferetry import App, AsyncMongoClient, MongoClient, events
 from saferetry._base.steps import run
-from saferetry._outbox.calls.queue import CallQueue
-from saferetry._registry import registry_of
+from saferetry._worker.outbox.calls.queue import CallQueue
+from saferetry._worker.registry import registry_of
 from saferetry.errors import ConfigurationError, TransactionUsageError
 from tests.outbox.running import TIMEOUT, committing, pending, running
 from tests.support import eventually, fail_command

@@ -3,7 +3,7 @@
 import pytest
 
 from saferetry import App, AsyncMongoClient, MongoClient, events
-from saferetry._consumer.admin.redrive import LetterFilter
+from saferetry._worker.consumer.admin.redrive import LetterFilter
 from saferetry.testing import drain
 from tests.consumer.dead_letters import open_queue, write_letter_of_0_2
 from tests.support import eventually

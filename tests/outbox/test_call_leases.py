@@ -7,13 +7,13 @@ from contextlib import asynccontextmanager
 import pytest
 
 from saferetry._base.steps import run
-from saferetry._outbox.calls.queue import CallQueue
-from saferetry._registry import registry_of
+from saferetry._worker.outbox.calls.queue import CallQueue
+from saferetry._worker.registry import registry_of
 from tests.outbox.running import TIMEOUT, committing, pending, running
 from tests.support import fail_command
 from tests.support.service import sync_only
 
-LEASES = "saferetry._outbox.calls.leases"
+LEASES = "saferetry._worker.outbox.calls.leases"
 LONG_AGO = dt.datetime(2000, 1, 1, tzinfo=dt.UTC)
 LAPSE = "longer than its lease"
 

@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from saferetry._outbox.calls.scheduler import CallScheduler
+from saferetry._worker.outbox.calls.scheduler import CallScheduler
 from tests.outbox.running import TIMEOUT, committing, pending, running
 from tests.support.driving import done
 from tests.support.service import sync_only
@@ -132,7 +132,7 @@ async def test_a_healthy_call_waits_for_one_attempt_of_a_failing_backlog(service
 
 @sync_only
 async def test_a_function_that_hangs_leaves_a_worker_free_and_ends_liveness(service, monkeypatch):
-    monkeypatch.setattr("saferetry._outbox.calls.workers._HANG_TIMEOUT", 0)
+    monkeypatch.setattr("saferetry._worker.outbox.calls.workers._HANG_TIMEOUT", 0)
     release = threading.Event()
     hanging = service.app.after_commit(name="hanging", lease=0.5)(lambda: release.wait(TIMEOUT))
     healthy = service.app.after_commit(name="healthy", lease=0.5)(lambda: None)

@@ -8,8 +8,8 @@ import pytest
 
 from saferetry import App
 from saferetry._error_details import reason_of
-from saferetry._outbox.calls.arguments import FIELDS
-from saferetry._registry import registry_of
+from saferetry._worker.outbox.calls.arguments import FIELDS
+from saferetry._worker.registry import registry_of
 from saferetry.errors import StoredValueError
 from saferetry.testing import MockClient, drain
 from tests.outbox.releasing import Account, Currency, Release

@@ -12,7 +12,7 @@ from inspect import Parameter, Signature
 
 import pytest
 
-from saferetry._outbox.calls.arguments import ArgumentCodec
+from saferetry._worker.outbox.calls.arguments import ArgumentCodec
 from saferetry.errors import StoredValueError
 from saferetry.testing import MockClient
 

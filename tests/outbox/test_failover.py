@@ -5,8 +5,8 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Consumer
 
-from saferetry._kafka import clients
-from saferetry._outbox.relay.spans import Place, Span, receipts_for
+from saferetry._worker.kafka import clients
+from saferetry._worker.outbox.relay.spans import Place, Span, receipts_for
 from tests.outbox.publisher import Publisher, open_transaction
 from tests.support.broker import Broker
 from tests.support.kraft import OTHER_CLUSTER_ID, KraftCluster

@@ -9,11 +9,11 @@ from pymongo import WriteConcern, monitoring
 import saferetry
 from saferetry import App
 from saferetry._base.steps import run
-from saferetry._cli.doctor import examine
-from saferetry._outbox.relay.producer import TransactionalProducer
-from saferetry._outbox.relay.reader import Reader
-from saferetry._outbox.report import report_on
-from saferetry._registry import registry_of
+from saferetry._tools.cli.doctor import examine
+from saferetry._worker.outbox.relay.producer import TransactionalProducer
+from saferetry._worker.outbox.relay.reader import Reader
+from saferetry._worker.outbox.report import report_on
+from saferetry._worker.registry import registry_of
 from tests.outbox.publisher import QUICK_STOP, TIMEOUT, Publisher, open_transaction
 from tests.support import eventually
 from tests.support.clock import shorten_backoff
@@ -101,7 +101,7 @@ def test_an_abort_repeats_no_held_message_that_has_arrived(shop, publisher, monk
 
 
 def test_the_shutdown_waits_for_held_messages(shop, publisher, monkeypatch):
-    monkeypatch.setattr("saferetry._outbox.relay.loop._SETTLE_TIMEOUT", 0)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.loop._SETTLE_TIMEOUT", 0)
     publisher.publish("a")
     app = shop.app()
     with shop.running(app, shutdown_timeout=2 * TIMEOUT) as running:
@@ -124,7 +124,7 @@ def test_a_shutdown_that_leaves_held_messages_is_clean_and_says_so(shop, publish
 
 
 def test_held_messages_of_a_recreated_topic_are_sent_again(shop, publisher, monkeypatch):
-    monkeypatch.setattr("saferetry._outbox.relay.proof._ROUTINE_PATIENCE", 0.5)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.proof._ROUTINE_PATIENCE", 0.5)
     publisher.publish("a")
     with publisher.relay():
         publisher.wait_until_sent()
@@ -145,7 +145,7 @@ def test_what_cannot_be_proven_is_sent_again_with_its_id(shop, publisher, monkey
         if cause == "the lease is deleted":
             publisher.leases.delete_many({})
         else:
-            monkeypatch.setattr("saferetry._outbox.relay.proof._LAST_PATIENCE", 0.5)
+            monkeypatch.setattr("saferetry._worker.outbox.relay.proof._LAST_PATIENCE", 0.5)
         with publisher.relay(**QUICK_STOP):
             eventually(lambda: publisher.outbox.find_one({"held.first": {"$gt": first}}), TIMEOUT)
     messages = [(each.value(), *each.headers()) for each in read_to_end(shop.kafka, shop.name)]
@@ -171,10 +171,10 @@ class RelayCommands(monitoring.CommandListener):
 
 
 def test_an_undisturbed_round_takes_four_commands(shop, publisher, mongod, monkeypatch):
-    monkeypatch.setattr("saferetry._outbox.relay.lease.Lease.needs_renewal", False)
-    monkeypatch.setattr("saferetry._outbox.relay.producer._SHORTEST_RESEND", TIMEOUT)
-    monkeypatch.setattr("saferetry._outbox.relay.reader._TIMEOUT", TIMEOUT)
-    monkeypatch.setattr("saferetry._outbox.relay.proof._MARKER_PAUSES", [0.01] * 9_000)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.lease.Lease.needs_renewal", False)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.producer._SHORTEST_RESEND", TIMEOUT)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.reader._TIMEOUT", TIMEOUT)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.proof._MARKER_PAUSES", [0.01] * 9_000)
     commands = RelayCommands()
     publisher.publish(map(str, range(1_500)))
     with (

@@ -7,7 +7,7 @@ import pytest
 from pydantic import Field, PlainSerializer
 from typing_extensions import TypedDict
 
-from saferetry._outbox.messages import new_message
+from saferetry._worker.outbox.messages import new_message
 from saferetry.errors import ConfigurationError
 
 type Masked[T] = Annotated[T, PlainSerializer(lambda _: "***")]

@@ -12,8 +12,8 @@ from bson import Timestamp
 
 from saferetry import events
 from saferetry._base.steps import run
-from saferetry._outbox.calls.queue import CallQueue
-from saferetry._registry import registry_of
+from saferetry._worker.outbox.calls.queue import CallQueue
+from saferetry._worker.registry import registry_of
 from saferetry.errors import ParkCall, PostponeCall
 from tests.outbox.partner import GONE, OK, busy, post, serving
 from tests.outbox.running import committing, pending, running
@@ -30,7 +30,7 @@ HOUR = 3_600
 def short_pauses(monkeypatch):
     """Retry at once, so that a call whose instruction is ignored makes many requests."""
     shorten_backoff(monkeypatch, 0.001, "AFTER_COMMIT_CALL", "CALL_QUEUE")
-    monkeypatch.setattr("saferetry._outbox.calls.workers._POLL_INTERVAL", 0.01)
+    monkeypatch.setattr("saferetry._worker.outbox.calls.workers._POLL_INTERVAL", 0.01)
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from bson import ObjectId
 from pydantic import BaseModel, Field, SecretStr
 
 from saferetry import App
-from saferetry._outbox.messages import new_message
+from saferetry._worker.outbox.messages import new_message
 from saferetry.testing import MockClient, feed
 from tests.support.driving import done
 
@@ -157,7 +157,7 @@ def test_dicts_and_dataclasses_do_not_need_pydantic():
     script = """
 import dataclasses, sys
 sys.modules["pydantic"] = None
-from saferetry._outbox.messages import new_message
+from saferetry._worker.outbox.messages import new_message
 line = dataclasses.make_dataclass("Line", ["cents"])(5)
 assert new_message("events", {"line": line}, None, None)["value"] == b'{"line":{"cents":5}}'
 """

@@ -5,7 +5,7 @@ from operator import attrgetter
 
 import pytest
 
-from saferetry._outbox.calls.key_digest import digest_of
+from saferetry._worker.outbox.calls.key_digest import digest_of
 
 
 def prefixed(prefix):

@@ -7,9 +7,9 @@ from bson import ObjectId
 
 import saferetry
 from saferetry._base.steps import run
-from saferetry._outbox.relay.keeper import LeaseKeeper
-from saferetry._outbox.relay.lease import Batch, Lease, LeaseLostError
-from saferetry._outbox.store import OutboxStore
+from saferetry._worker.outbox.relay.keeper import LeaseKeeper
+from saferetry._worker.outbox.relay.lease import Batch, Lease, LeaseLostError
+from saferetry._worker.outbox.store import OutboxStore
 from tests.support import eventually
 from tests.support.commands import CommandLog
 
@@ -28,7 +28,7 @@ def store(session, database_name):
 
 
 def test_a_held_lease_is_available_only_to_its_holder(store, session, monkeypatch):
-    monkeypatch.setattr("saferetry._outbox.relay.lease._DURATION_MS", 3_600_000)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.lease._DURATION_MS", 3_600_000)
     holder = Lease(store)
     handover = run(holder.acquire(session))
     assert run(Lease(store).acquire(session)) is None
@@ -38,7 +38,7 @@ def test_a_held_lease_is_available_only_to_its_holder(store, session, monkeypatc
 
 
 def test_a_replaced_relay_cannot_change_the_batch_in_doubt(store, session, monkeypatch):
-    monkeypatch.setattr("saferetry._outbox.relay.lease._DURATION_MS", 0)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.lease._DURATION_MS", 0)
     zombie = Lease(store)
     run(zombie.acquire(session))
     run(zombie.record(BATCH))
@@ -65,7 +65,7 @@ class SlowReplies(CommandLog):
 def test_a_standby_waits_longer_only_while_mongodb_is_slow(
     mongod, store, session, driven_clock, monkeypatch
 ):
-    monkeypatch.setattr("saferetry._outbox.relay.lease._DURATION_MS", 3_600_000)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.lease._DURATION_MS", 3_600_000)
     holder = Lease(store)
     run(holder.acquire(session))
     replies = SlowReplies(driven_clock, 3_600)
@@ -75,7 +75,7 @@ def test_a_standby_waits_longer_only_while_mongodb_is_slow(
     ):
         standby = Lease(OutboxStore(store.app, client, store.database))
         assert run(standby.acquire(own_session)) is None
-        monkeypatch.setattr("saferetry._outbox.relay.lease._DURATION_MS", 0)
+        monkeypatch.setattr("saferetry._worker.outbox.relay.lease._DURATION_MS", 0)
         run(holder.renew())
         replies.seconds = 0
         assert run(standby.acquire(own_session)) is None
@@ -85,7 +85,7 @@ def test_a_standby_waits_longer_only_while_mongodb_is_slow(
 def test_a_relay_that_is_not_waiting_for_mongodb_gets_no_extension(
     store, driven_clock, monkeypatch
 ):
-    monkeypatch.setattr("saferetry._outbox.relay.keeper._INTERVAL", 0.001)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.keeper._INTERVAL", 0.001)
     runs = []
     with LeaseKeeper(Lease(store), runs.append) as keeper:
         keeper.run("a quick operation")

@@ -7,10 +7,10 @@ from opentelemetry.trace import StatusCode
 from prometheus_client import CollectorRegistry
 
 from saferetry import metrics
-from saferetry._cli.doctor import examine
-from saferetry._driver.backend import backend_of
-from saferetry._outbox.report import ParkedCalls, report_on
-from saferetry._registry import registry_of
+from saferetry._client.driver.backend import backend_of
+from saferetry._tools.cli.doctor import examine
+from saferetry._worker.outbox.report import ParkedCalls, report_on
+from saferetry._worker.registry import registry_of
 from saferetry.testing import drain
 from tests.outbox.running import committing, pending, running
 from tests.runtime.telemetry import finished_spans
@@ -44,7 +44,7 @@ async def test_gauges_show_the_backlog_during_a_run(service, monkeypatch):
 @sync_only
 async def test_gauges_vanish_while_the_backlog_cannot_be_measured(service, admin, monkeypatch):
     monkeypatch.setattr("saferetry.events._listeners", set())
-    monkeypatch.setattr("saferetry._health.gauges._BACKLOG_INTERVAL", 0.05)
+    monkeypatch.setattr("saferetry._worker.health.gauges._BACKLOG_INTERVAL", 0.05)
     registry = CollectorRegistry()
     metrics.to_prometheus(registry)
     name = service.app.name
@@ -65,7 +65,7 @@ async def test_an_unexpected_error_of_the_backlogs_gauges_is_logged_and_the_run_
     service, monkeypatch, caplog
 ):
     monkeypatch.setattr("saferetry.events._listeners", set())
-    monkeypatch.setattr("saferetry._health.gauges._BACKLOG_INTERVAL", 0.05)
+    monkeypatch.setattr("saferetry._worker.health.gauges._BACKLOG_INTERVAL", 0.05)
     registry = CollectorRegistry()
     metrics.to_prometheus(registry)
     gauge = ("saferetry_outbox_oldest_seconds", {"app": service.app.name})

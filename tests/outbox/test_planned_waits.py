@@ -9,8 +9,8 @@ from bson import Timestamp
 
 from saferetry._base import clock
 from saferetry._base.steps import run
-from saferetry._outbox.calls.parked import find_repeated
-from saferetry._registry import registry_of
+from saferetry._worker.outbox.calls.parked import find_repeated
+from saferetry._worker.registry import registry_of
 from saferetry.errors import PostponeCall
 from tests.outbox.running import committing, pending, running
 from tests.support.service import sync_only

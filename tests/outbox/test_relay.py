@@ -9,8 +9,8 @@ from pymongo.server_api import ServerApi
 
 import saferetry
 from saferetry import App, events
-from saferetry._kafka import clients
-from saferetry._runtime.blocking import step_runner_for
+from saferetry._worker.kafka import clients
+from saferetry._worker.runtime.blocking import step_runner_for
 from saferetry.errors import ConfigurationError
 from tests.outbox.publisher import TIMEOUT, Publisher
 from tests.support import eventually
@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.apache_kafka, pytest.mark.timeout(300)]
 @pytest.fixture
 def publisher(shop, monkeypatch):
     shorten_backoff(monkeypatch, 0.5, "BLOCKED_TOPIC")
-    monkeypatch.setattr("saferetry._outbox.relay.pending._CREATION_GRACE", 0.5)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.pending._CREATION_GRACE", 0.5)
     return Publisher(shop)
 
 
@@ -60,7 +60,7 @@ def test_the_coordinator_is_not_looked_up_on_the_bootstrap_connection(
     logger = logging.getLogger("librdkafka")
     debugging = {"debug": "protocol,metadata", "logger": logger, "log_level": 7}
     publisher.publish("a")
-    monkeypatch.setattr("saferetry._outbox.relay.producer._CONNECT_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.producer._CONNECT_TIMEOUT", TIMEOUT)
     with caplog.at_level(logging.DEBUG, "librdkafka"), publisher.relay(**debugging):
         publisher.wait_until_sent()
     lookups = [text for text in caplog.messages if re.search("producer.*Sent FindCoord", text)]
@@ -175,8 +175,8 @@ def test_a_refused_message_holds_up_its_topic_until_it_is_deleted(
 
 
 def test_an_unreachable_broker_is_reported_and_a_healthy_relay_takes_over(publisher, monkeypatch):
-    monkeypatch.setattr("saferetry._outbox.relay.loop._PROBLEM_GRACE", 0)
-    monkeypatch.setattr("saferetry._outbox.relay.producer._REQUEST_TIMEOUT", 3)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.loop._PROBLEM_GRACE", 0)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.producer._REQUEST_TIMEOUT", 3)
     # The broker's listener does not speak TLS.
     with publisher.relay(**{"security.protocol": "SSL"}) as app:
         publisher.publish("a")

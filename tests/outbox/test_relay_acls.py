@@ -21,7 +21,7 @@ def kafka(tmp_path_factory):
 
 @pytest.fixture
 def publisher(shop, monkeypatch):
-    monkeypatch.setattr("saferetry._outbox.relay.loop._PROBLEM_GRACE", 0)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.loop._PROBLEM_GRACE", 0)
     return Publisher(shop)
 
 

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.lab.ports import reserve_port
 from tests.outbox.publisher import Publisher
 from tests.support import eventually
 
@@ -12,8 +12,8 @@ from tests.support import eventually
 @pytest.mark.parametrize("has_details", [False, True])
 def test_a_typo_in_error_cb_is_logged_with_its_frames(shop, monkeypatch, caplog, has_details):
     monkeypatch.setenv("SAFERETRY_ERROR_DETAILS", str(has_details))
-    monkeypatch.setattr("saferetry._outbox.relay.loop._PROBLEM_GRACE", 0)
-    monkeypatch.setattr("saferetry._outbox.relay.producer._WAIT_SLICE", 0.1)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.loop._PROBLEM_GRACE", 0)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.producer._WAIT_SLICE", 0.1)
 
     def on_kafka_error(error):
         if threading.current_thread().name.endswith("-relay"):  # not while a client closes

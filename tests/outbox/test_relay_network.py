@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager, suppress
 import pytest
 from confluent_kafka import KafkaError
 
-from saferetry._kafka import clients
+from saferetry._worker.kafka import clients
 from tests.outbox.publisher import TIMEOUT, Publisher
 from tests.support import eventually
 from tests.support.broker import Broker
@@ -132,7 +132,7 @@ def test_quick_commits_share_one_producer(open_shop, proxied_kafka, monkeypatch)
             super().begin_transaction()
 
     monkeypatch.setattr(clients, "Producer", CountingProducer)
-    monkeypatch.setattr("saferetry._outbox.relay.producer._SHORTEST_RESEND", TIMEOUT)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.producer._SHORTEST_RESEND", TIMEOUT)
     publisher = Publisher(open_shop(proxied_kafka[0]))
     with publisher.relay():
         for value in "abc":
@@ -159,7 +159,7 @@ def test_the_producer_outlasts_an_outage_of_all_brokers(open_shop, proxied_kafka
     original = clients.relay_producer
     monkeypatch.setattr(clients, "relay_producer", relay_producer)
     monkeypatch.setattr(clients, "Producer", CountingProducer)
-    monkeypatch.setattr("saferetry._outbox.relay.producer._SHORTEST_RESEND", TIMEOUT)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.producer._SHORTEST_RESEND", TIMEOUT)
     publisher = Publisher(open_shop(broker))
     with publisher.relay():
         publisher.publish("a")

@@ -4,8 +4,8 @@ import pytest
 from confluent_kafka import ConsumerGroupTopicPartitions, KafkaError, KafkaException, TopicPartition
 
 from saferetry import events
-from saferetry._outbox.relay.pending import PendingMessages
-from saferetry._outbox.relay.producer import TransactionalProducer
+from saferetry._worker.outbox.relay.pending import PendingMessages
+from saferetry._worker.outbox.relay.producer import TransactionalProducer
 from tests.outbox.publisher import TIMEOUT, Publisher
 from tests.support import eventually
 from tests.support.broker import Broker
@@ -62,7 +62,7 @@ def test_healthy_topics_share_a_transaction_and_a_missing_one_stays_out(
 
 @pytest.mark.parametrize(("limit", "value"), [("_MAX_MESSAGES", 4), ("_MAX_BYTES", 1)])
 def test_a_transaction_is_bounded(publisher, topics, transactions, monkeypatch, limit, value):
-    monkeypatch.setattr(f"saferetry._outbox.relay.term.{limit}", value)
+    monkeypatch.setattr(f"saferetry._worker.outbox.relay.term.{limit}", value)
     with publisher.relay():
         assert_delivered_once(publisher, topics)
     assert list(map(len, transactions)) == ([2, 1] if limit == "_MAX_MESSAGES" else [1, 1, 1])
@@ -120,7 +120,7 @@ def test_a_successor_repeats_no_topic_of_a_committed_transaction(
         patch.setattr(PendingMessages, "delete", crash)
         if event == "0.3 has recorded it":
             patch.setattr(
-                "saferetry._outbox.relay.producer.receipts_for",
+                "saferetry._worker.outbox.relay.producer.receipts_for",
                 lambda names, receipt, _: [TopicPartition(name, 0, receipt) for name in names],
             )
         shop.run(app)
@@ -147,7 +147,7 @@ def has_receipt(shop, publisher, topic):
 def test_a_topic_that_the_broker_creates_is_not_reported_as_blocked(
     open_shop, monkeypatch, request
 ):
-    monkeypatch.setattr("saferetry._outbox.relay.pending._CREATION_GRACE", TIMEOUT)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.pending._CREATION_GRACE", TIMEOUT)
     kinds = []
     request.addfinalizer(events.listen(lambda event: kinds.append(event.kind)))
     with Broker(KraftCluster(1, {"auto.create.topics.enable": "true"})) as broker:

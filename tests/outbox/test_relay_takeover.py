@@ -6,10 +6,10 @@ from contextlib import contextmanager
 import pytest
 from confluent_kafka import ConsumerGroupTopicPartitions
 
-from saferetry._kafka import clients
-from saferetry._outbox.relay.lease import Lease
-from saferetry._outbox.relay.pending import PendingMessages
-from saferetry._outbox.relay.producer import TransactionalProducer
+from saferetry._worker.kafka import clients
+from saferetry._worker.outbox.relay.lease import Lease
+from saferetry._worker.outbox.relay.pending import PendingMessages
+from saferetry._worker.outbox.relay.producer import TransactionalProducer
 from tests.outbox.publisher import TIMEOUT, Publisher
 from tests.support import eventually, fail_command
 from tests.support.clock import shorten_backoff
@@ -26,7 +26,7 @@ class PatchableProducer(clients.Producer):
 def publisher(shop, monkeypatch):
     monkeypatch.setattr(clients, "Producer", PatchableProducer)
     shorten_backoff(monkeypatch, 0.1, "RELAY")
-    monkeypatch.setattr("saferetry._outbox.relay.loop._STANDBY_POLL_INTERVAL", 0.1)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.loop._STANDBY_POLL_INTERVAL", 0.1)
     return Publisher(shop)
 
 
@@ -142,8 +142,8 @@ def test_a_lost_delete_is_made_up_for(shop, publisher, admin):
 
 
 def test_a_relay_that_stops_releases_its_lease(publisher, monkeypatch):
-    monkeypatch.setattr("saferetry._outbox.relay.lease._DURATION_MS", 3_600_000)
-    monkeypatch.setattr("saferetry._outbox.relay.loop._RELEASE_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.lease._DURATION_MS", 3_600_000)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.loop._RELEASE_TIMEOUT", TIMEOUT)
     for value in "ab":
         publisher.publish(value)
         with publisher.relay():

@@ -7,7 +7,7 @@ import pickle
 import pytest
 
 from saferetry._base import clock
-from saferetry._outbox.calls.instructions import instruction_in, seconds_to_wait
+from saferetry._worker.outbox.calls.instructions import instruction_in, seconds_to_wait
 from saferetry.errors import ParkCall, PostponeCall
 
 pytestmark = pytest.mark.extended

@@ -7,11 +7,11 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException
 
 from saferetry._base.steps import run
-from saferetry._kafka import clients
-from saferetry._kafka.config import KafkaConfig
-from saferetry._outbox.calls.queue import CallQueue
-from saferetry._outbox.relay.pending import TopicSchedule, TopicState
-from saferetry._outbox.relay.producer import TransactionalProducer
+from saferetry._worker.kafka import clients
+from saferetry._worker.kafka.config import KafkaConfig
+from saferetry._worker.outbox.calls.queue import CallQueue
+from saferetry._worker.outbox.relay.pending import TopicSchedule, TopicState
+from saferetry._worker.outbox.relay.producer import TransactionalProducer
 
 
 def due_names(schedule):
@@ -101,7 +101,7 @@ def failing_producer(driven_clock, monkeypatch):
             init_transactions = Mock(side_effect=fail)
 
         monkeypatch.setattr(clients, "Producer", Client)
-        monkeypatch.setattr("saferetry._outbox.relay.reader._TIMEOUT", 0.001)
+        monkeypatch.setattr("saferetry._worker.outbox.relay.reader._TIMEOUT", 0.001)
         offline = KafkaConfig("shop", {"bootstrap.servers": ""})
         return TransactionalProducer(offline, "relay", on_wait)
 

@@ -8,7 +8,7 @@ import pytest
 import saferetry
 from saferetry import App
 from saferetry._base import clock
-from saferetry._outbox.relay.proof import Proof
+from saferetry._worker.outbox.relay.proof import Proof
 from tests.outbox.publisher import TIMEOUT, Publisher, open_transaction
 from tests.support import eventually
 from tests.support.commands import CommandLog
@@ -45,8 +45,8 @@ def test_the_held_messages_of_all_partitions_share_a_bounded_delete(
     held_in_four_partitions, mongod, monkeypatch, is_doubted, limit, deletes
 ):
     publisher, topics = held_in_four_partitions
-    monkeypatch.setattr("saferetry._outbox.relay.proof._MAX_DELETED", limit, raising=False)
-    monkeypatch.setattr("saferetry._outbox.relay.reader._TIMEOUT", TIMEOUT)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.proof._MAX_DELETED", limit, raising=False)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.reader._TIMEOUT", TIMEOUT)
     if is_doubted:
         publisher.leases.update_one({}, {"$set": {"batch.doubted": topics}})
     log, shop = CommandLog(), publisher.shop
@@ -64,9 +64,9 @@ def test_the_lease_is_renewed_between_the_pieces_of_a_long_delete(
     held_in_four_partitions, mongod, monkeypatch
 ):
     publisher, _ = held_in_four_partitions
-    monkeypatch.setattr("saferetry._outbox.relay.proof._MAX_DELETED", 1)
-    monkeypatch.setattr("saferetry._outbox.relay.lease._RENEWAL_INTERVAL", 0)
-    monkeypatch.setattr("saferetry._outbox.relay.reader._TIMEOUT", TIMEOUT)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.proof._MAX_DELETED", 1)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.lease._RENEWAL_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.reader._TIMEOUT", TIMEOUT)
     log, shop = CommandLog(), publisher.shop
     with (
         saferetry.MongoClient(mongod.uri, event_listeners=[log]) as client,
@@ -88,10 +88,10 @@ def test_an_open_transaction_is_named_and_nothing_is_resent_while_messages_keep_
 
     minutes, finish = [], Proof.finish
     proofs_clock = SimpleNamespace(monotonic=lambda: 60 * sum(minutes), sleep=clock.sleep)
-    monkeypatch.setattr("saferetry._outbox.relay.proof.clock", proofs_clock)
-    monkeypatch.setattr("saferetry._outbox.relay.proof._SWEEP_INTERVAL", 0)
-    monkeypatch.setattr("saferetry._outbox.relay.proof._UNANSWERED_INTERVAL", 0)
-    monkeypatch.setattr("saferetry._outbox.relay.reader._TIMEOUT", TIMEOUT)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.proof.clock", proofs_clock)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.proof._SWEEP_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.proof._UNANSWERED_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.reader._TIMEOUT", TIMEOUT)
     monkeypatch.setattr(Proof, "finish", finish_ten_minutes_later)
     publisher = Publisher(shop)
     with publisher.relay():
@@ -115,10 +115,10 @@ def test_a_transaction_in_several_partitions_causes_one_warning(open_shop, monke
 
     looks, lacks_marker = [], Proof._lacks_marker
     proofs_clock = SimpleNamespace(monotonic=lambda: 0, sleep=clock.sleep)
-    monkeypatch.setattr("saferetry._outbox.relay.proof.clock", proofs_clock)
-    monkeypatch.setattr("saferetry._outbox.relay.proof._SWEEP_INTERVAL", 0)
-    monkeypatch.setattr("saferetry._outbox.relay.proof._UNANSWERED_INTERVAL", 0)
-    monkeypatch.setattr("saferetry._outbox.relay.reader._TIMEOUT", TIMEOUT)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.proof.clock", proofs_clock)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.proof._SWEEP_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.proof._UNANSWERED_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.reader._TIMEOUT", TIMEOUT)
     monkeypatch.setattr(Proof, "_lacks_marker", note_look)
     shop = open_shop(partitions=2)
     publisher = Publisher(shop)

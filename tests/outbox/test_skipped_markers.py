@@ -6,10 +6,10 @@ from contextlib import ExitStack
 import pytest
 from pymongo import WriteConcern
 
-from saferetry._outbox.relay.pending import PendingMessages
-from saferetry._outbox.relay.producer import TransactionalProducer
-from saferetry._outbox.relay.proof import Proof
-from saferetry._outbox.relay.reader import Reader
+from saferetry._worker.outbox.relay.pending import PendingMessages
+from saferetry._worker.outbox.relay.producer import TransactionalProducer
+from saferetry._worker.outbox.relay.proof import Proof
+from saferetry._worker.outbox.relay.reader import Reader
 from tests.outbox.publisher import TIMEOUT, Publisher
 from tests.support import eventually
 from tests.support.clock import shorten_backoff
@@ -137,8 +137,8 @@ def test_a_receipt_without_its_marker_stops_nothing(kafka, publisher, topic, com
 def test_a_missing_leader_is_named_and_its_held_messages_stop_no_other_topic(
     kafka, publisher, topic, commits, caplog, monkeypatch
 ):
-    monkeypatch.setattr("saferetry._outbox.relay.proof._ROUTINE_PATIENCE", 1)
-    monkeypatch.setattr("saferetry._outbox.relay.loop._PROBLEM_GRACE", 0)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.proof._ROUTINE_PATIENCE", 1)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.loop._PROBLEM_GRACE", 0)
     publisher.publish("a", topic)
     with ExitStack() as outage:
         commits.append(lambda commit: (outage.enter_context(kafka.crashed()), commit()))
@@ -172,7 +172,7 @@ def test_a_paused_relay_cannot_delete_what_its_successor_has_found_lost(
 
     def wake_and_die(_commit):
         """Abort the resend while the former relay finds its own offsets stable."""
-        monkeypatch.setattr("saferetry._outbox.relay.loop._STANDBY_POLL_INTERVAL", TIMEOUT)
+        monkeypatch.setattr("saferetry._worker.outbox.relay.loop._STANDBY_POLL_INTERVAL", TIMEOUT)
         may_wake.set()
         assert has_deleted.wait(TIMEOUT)
         left.append(publisher.outbox.count_documents({}))
@@ -181,8 +181,8 @@ def test_a_paused_relay_cannot_delete_what_its_successor_has_found_lost(
     left = []
     monkeypatch.setattr(PendingMessages, "delete", observed_delete)
     # A clock that stood still in the pause would not make it look at the lease.
-    monkeypatch.setattr("saferetry._outbox.relay.lease.Lease.needs_renewal", False)
-    monkeypatch.setattr("saferetry._outbox.relay.lease._DURATION_MS", 3_600_000)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.lease.Lease.needs_renewal", False)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.lease._DURATION_MS", 3_600_000)
     commits.append(without_leader(kafka, then=pause))
     if not has_receipt:
         monkeypatch.setattr(TransactionalProducer, "find_commit", lambda *_: False)
@@ -224,8 +224,8 @@ def test_a_paused_successor_cannot_delete_what_a_late_write_has_held(
     left = []
     monkeypatch.setattr(Proof, "finish", pause_once)
     monkeypatch.setattr(Reader, "is_visible", wake_after_the_abort)
-    monkeypatch.setattr("saferetry._outbox.relay.lease.Lease.needs_renewal", False)
-    monkeypatch.setattr("saferetry._outbox.relay.lease._DURATION_MS", 3_600_000)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.lease.Lease.needs_renewal", False)
+    monkeypatch.setattr("saferetry._worker.outbox.relay.lease._DURATION_MS", 3_600_000)
     commits.append(without_leader(kafka, then=die))
     publisher.publish("ab", topic)
     with publisher.relay():

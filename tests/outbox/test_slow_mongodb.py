@@ -10,8 +10,8 @@ from pymongo.errors import NetworkTimeout
 
 import saferetry
 from saferetry import App
-from saferetry._outbox.relay.pending import PendingMessages
-from saferetry._outbox.relay.producer import TransactionalProducer
+from saferetry._worker.outbox.relay.pending import PendingMessages
+from saferetry._worker.outbox.relay.producer import TransactionalProducer
 from tests.outbox.publisher import TIMEOUT, Publisher, open_transaction
 from tests.support import eventually
 from tests.support.clock import shorten_backoff
@@ -197,7 +197,7 @@ def test_a_release_that_times_out_is_completed_before_anything_is_sent(
 ):
     def be_patient():
         if slow_outbox.updates["a"] > 1:  # its release has begun
-            monkeypatch.setattr("saferetry._outbox.relay.proof._LAST_PATIENCE", 960)
+            monkeypatch.setattr("saferetry._worker.outbox.relay.proof._LAST_PATIENCE", 960)
 
     started(publisher)
     with publisher.relay(**QUICK_STOP):
@@ -205,7 +205,7 @@ def test_a_release_that_times_out_is_completed_before_anything_is_sent(
             publisher.publish(VALUES, key="k")
             slow_outbox.wait_for(lambda: publisher.count_held() == len(VALUES))
             slow_outbox.on_timeout = be_patient  # as a successor in another process is
-            monkeypatch.setattr("saferetry._outbox.relay.proof._LAST_PATIENCE", 0)
+            monkeypatch.setattr("saferetry._worker.outbox.relay.proof._LAST_PATIENCE", 0)
             slow_outbox.wait_for(lambda: slow_outbox.updates["a"] == 3)  # it is held again
         slow_outbox.wait_for(is_empty(publisher))
     assert publisher.received() == VALUES * 2

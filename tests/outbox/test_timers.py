@@ -11,7 +11,7 @@ from bson import Int64
 
 from saferetry import outside_transaction
 from saferetry._base import clock
-from saferetry._retry.reaper import TransactionTag
+from saferetry._client.retry.reaper import TransactionTag
 from saferetry.errors import PostponeCall
 from tests.outbox.running import TIMEOUT, committing, pending, running
 from tests.outbox.timers import HOUR, claim, outcomes, server_time, short_pauses
@@ -74,7 +74,7 @@ async def test_the_delay_is_by_the_servers_clock(service, monkeypatch, skew):
     "options", [{"buffer_writes": True}, {"key": lambda m: m.value(), "same": ()}]
 )
 def test_a_batch_sets_its_timers_by_the_servers_clock(shop, monkeypatch, options):
-    monkeypatch.setattr("saferetry._outbox.store._estimate_server_time", lambda _session: 1)
+    monkeypatch.setattr("saferetry._worker.outbox.store._estimate_server_time", lambda _session: 1)
     app = shop.app()
     expire = app.timer(name="expire")(lambda _order: None)
 
@@ -130,10 +130,12 @@ async def test_an_attempt_that_is_overtaken_commits_nothing(service):
 
 
 async def test_a_dead_workers_lock_on_a_timer_is_reaped(service, mongod, monkeypatch):
-    monkeypatch.setattr("saferetry._outbox.calls.blocked_claims._BLOCKED_AFTER", 0.1)
-    monkeypatch.setattr("saferetry._outbox.calls.blocked_claims._REAP_INTERVAL", 0.1)
+    monkeypatch.setattr("saferetry._worker.outbox.calls.blocked_claims._BLOCKED_AFTER", 0.1)
+    monkeypatch.setattr("saferetry._worker.outbox.calls.blocked_claims._REAP_INTERVAL", 0.1)
     # A claim reaps by itself only after a socket timeout, and by default there is none.
-    monkeypatch.setattr("saferetry._retry.operation_budget.reap_abandoned", lambda *_: iter(()))
+    monkeypatch.setattr(
+        "saferetry._client.retry.operation_budget.reap_abandoned", lambda *_: iter(())
+    )
     await committing(service)(counting(service).after, 0)
     tag = TransactionTag.for_call(service.app.name, "0" * 8)
     with pymongo.MongoClient(mongod.uri) as dead:
@@ -190,7 +192,7 @@ async def test_only_its_own_transaction_removes_a_timer(service, monkeypatch, ou
         yield from ()
         return {}
 
-    monkeypatch.setattr("saferetry._outbox.calls.timers._StoredTimer.find", seems_gone)
+    monkeypatch.setattr("saferetry._worker.outbox.calls.timers._StoredTimer.find", seems_gone)
     await committing(service)(counting(service).after, 0)
     async with running(service) as until:
         await until(lambda: outcomes)

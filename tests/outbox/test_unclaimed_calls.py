@@ -9,10 +9,10 @@ import pytest
 from saferetry import App, MongoClient
 from saferetry._base import clock
 from saferetry._base.steps import run
-from saferetry._outbox.calls import unclaimed
-from saferetry._outbox.calls.queue import CallQueue
-from saferetry._outbox.calls.unclaimed import UnclaimedCalls
-from saferetry._registry import registry_of
+from saferetry._worker.outbox.calls import unclaimed
+from saferetry._worker.outbox.calls.queue import CallQueue
+from saferetry._worker.outbox.calls.unclaimed import UnclaimedCalls
+from saferetry._worker.registry import registry_of
 from tests.support import CommandLog, eventually
 from tests.support.outbox_worker import running
 from tests.support.profiler import BALLAST, PAST, excess, profiled

@@ -4,12 +4,12 @@ import datetime as dt
 
 import pytest
 
-from saferetry._outbox.calls import workers
-from saferetry._outbox.relay import loop
-from saferetry._outbox.relay.lease import Lease
-from saferetry._outbox.store import OutboxStore
-from saferetry._registry import registry_of
-from saferetry._runtime.wakeup import PollPause, Wakeup
+from saferetry._worker.outbox.calls import workers
+from saferetry._worker.outbox.relay import loop
+from saferetry._worker.outbox.relay.lease import Lease
+from saferetry._worker.outbox.store import OutboxStore
+from saferetry._worker.registry import registry_of
+from saferetry._worker.runtime.wakeup import PollPause, Wakeup
 from tests.cli.project import NO_KAFKA
 from tests.outbox.publisher import TIMEOUT, Publisher
 from tests.outbox.running import committing, pending, running
@@ -133,7 +133,7 @@ async def test_a_standby_polls_early_only_for_its_first_message(service, standby
 
 @pytest.mark.apache_kafka
 def test_a_leader_begins_one_round_early_and_not_one_for_each_commit(shop, pauses, monkeypatch):
-    monkeypatch.setattr("saferetry._outbox.service.OutboxService._drain", lambda *_: None)
+    monkeypatch.setattr("saferetry._worker.outbox.service.OutboxService._drain", lambda *_: None)
     monkeypatch.setattr(loop, "_SETTLE_TIMEOUT", 0)
     publisher, app = Publisher(shop), shop.app()
     publish = app.once(key="value")(lambda value: app.publish(shop.name, value))

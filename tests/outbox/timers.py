@@ -4,8 +4,8 @@ import pytest
 
 from saferetry import events
 from saferetry._base.steps import run, run_async
-from saferetry._outbox.calls.queue import CallQueue
-from saferetry._registry import registry_of
+from saferetry._worker.outbox.calls.queue import CallQueue
+from saferetry._worker.registry import registry_of
 from tests.support.clock import shorten_backoff
 
 HOUR = 3_600
@@ -14,7 +14,7 @@ HOUR = 3_600
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch):
     shorten_backoff(monkeypatch, 0.01, "AFTER_COMMIT_CALL", "CALL_QUEUE")
-    monkeypatch.setattr("saferetry._outbox.calls.workers._POLL_INTERVAL", 0.01)
+    monkeypatch.setattr("saferetry._worker.outbox.calls.workers._POLL_INTERVAL", 0.01)
 
 
 @pytest.fixture

@@ -23,8 +23,8 @@ import yaml
 from pymongo.errors import OperationFailure
 
 from saferetry import App, MongoClient
-from saferetry._lab.binaries import find_mongod, library_environment
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.lab.binaries import find_mongod, library_environment
+from saferetry._tools.lab.ports import reserve_port
 from saferetry.errors import ConfigurationError
 from tests.support import PATIENCE, Proxy, eventually
 from tests.support.manual import BLOCK, ROOT

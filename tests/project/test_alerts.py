@@ -10,11 +10,11 @@ import typer
 from prometheus_client import CollectorRegistry
 
 from saferetry import events, metrics
-from saferetry._cli.main import app as command_line
-from saferetry._health import gauges
-from saferetry._health.problems import STORED_KINDS
-from saferetry._runtime import lag
-from saferetry._runtime.status import PartitionStatus
+from saferetry._tools.cli.main import app as command_line
+from saferetry._worker.health import gauges
+from saferetry._worker.health.problems import STORED_KINDS
+from saferetry._worker.runtime import lag
+from saferetry._worker.runtime.status import PartitionStatus
 
 ROOT = Path(__file__).resolve().parents[2]
 RULES = (ROOT / "examples/prometheus/alerts.yml").read_text(encoding="utf-8")

@@ -4,7 +4,7 @@ import re
 import subprocess
 from importlib.util import find_spec
 
-from saferetry._lab.binaries import RELEASES
+from saferetry._tools.lab.binaries import RELEASES
 from tests.support.manual import ROOT
 
 MAKEFILE = (ROOT / "Makefile").read_text()

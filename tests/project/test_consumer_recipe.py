@@ -14,7 +14,7 @@ from types import ModuleType
 import pytest
 from prometheus_client import REGISTRY
 
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.lab.ports import reserve_port
 from saferetry.errors import ParkCall, PostponeCall
 from saferetry.testing import drain, feed
 from tests.outbox.partner import GONE, busy, serving

@@ -18,7 +18,7 @@ from typing import get_args
 import pytest
 
 from saferetry import Settings, errors, events
-from saferetry._demo import demo
+from saferetry._tools.demo import demo
 from tests.conftest import RawClient
 from tests.support import Mongod, eventually
 from tests.support.broker import Broker

@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 from fastapi.testclient import TestClient
 
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.lab.ports import reserve_port
 from saferetry.testing import drain, lose_reply
 from tests.rerun.running import run_pytest
 from tests.support import PATIENCE, eventually

@@ -2,7 +2,7 @@
 
 import pytest
 
-from saferetry._rerun_plugin.rerunner import Rerunner
+from saferetry._tools.rerun_plugin.rerunner import Rerunner
 from tests.support.driving import api
 from tests.testing.conftest import in_memory, on_server
 

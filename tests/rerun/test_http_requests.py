@@ -16,8 +16,8 @@ import respx
 from fastapi import FastAPI
 
 from saferetry import App, AsyncMongoClient, outside_transaction
-from saferetry._rerun_plugin.report import summary
-from saferetry._rerun_plugin.rerunner import Rerunner
+from saferetry._tools.rerun_plugin.report import summary
+from saferetry._tools.rerun_plugin.rerunner import Rerunner
 from saferetry.testing import MockClient, drain
 from tests.rerun.running import line_of, places_in
 

@@ -146,7 +146,8 @@ def test_the_output_in_the_manual_is_real(tmp_path):
 @pytest.mark.usefixtures("example")
 def test_without_the_option_the_example_passes_and_nothing_is_loaded(save, tmp_path):
     check = (
-        "import sys\ndef test_modules():\n    assert 'saferetry._rerun_plugin' not in sys.modules"
+        "import sys\ndef test_modules():\n"
+        "    assert 'saferetry._tools.rerun_plugin' not in sys.modules"
     )
     save("test_then_modules.py", check)
     run = run_pytest(tmp_path, "-p", "saferetry.pytest_plugin")

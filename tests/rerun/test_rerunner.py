@@ -12,8 +12,8 @@ import pytest
 from pymongo.errors import DuplicateKeyError
 
 from saferetry import App, events, outside_transaction
-from saferetry._rerun_plugin.findings import Findings
-from saferetry._rerun_plugin.report import summary
+from saferetry._tools.rerun_plugin.findings import Findings
+from saferetry._tools.rerun_plugin.report import summary
 from saferetry.errors import ConfigurationError, TransactionUsageError
 from saferetry.testing import (
     AsyncMockClient,
@@ -337,7 +337,7 @@ async def test_a_batch_runs_again_with_the_same_messages(
     shop, found, kinds, monkeypatch, slow_call, expected
 ):
     calls = []
-    clock = "saferetry._consumer.processing.batch._working_time"
+    clock = "saferetry._worker.consumer.processing.batch._working_time"
     monkeypatch.setattr(clock, lambda: float(len(calls) >= slow_call))
 
     @shop.app.topic("orders", value=json.loads, max_batch_size=10, buffer_writes=True)

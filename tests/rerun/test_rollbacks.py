@@ -8,7 +8,7 @@ import pytest
 from pymongo.errors import BulkWriteError, DuplicateKeyError
 
 from saferetry import App, MongoClient
-from saferetry._rerun_plugin.report import summary
+from saferetry._tools.rerun_plugin.report import summary
 from saferetry.testing import feed_async
 from tests.rerun.running import done, line_of, places_in
 

@@ -12,7 +12,7 @@ from pymongo.errors import ExecutionTimeout, NetworkTimeout
 
 import saferetry
 from saferetry._base import clock
-from saferetry._retry.guard import abandoned
+from saferetry._client.retry.guard import abandoned
 from saferetry.errors import RetryRefusedError
 from saferetry.kafka import Budget
 from tests.support import PATIENCE, eventually, wait_until_idle

@@ -7,7 +7,7 @@ import pytest
 from pymongo.errors import NetworkTimeout, NotPrimaryError
 
 from saferetry._base import clock
-from saferetry._retry.guard import abandoned
+from saferetry._client.retry.guard import abandoned
 from tests.support import PATIENCE, app_name, eventually, random_name, running
 from tests.support.driving import done
 from tests.support.failpoints import hold_updates

@@ -10,7 +10,7 @@ import pytest
 from pymongo import DeleteMany, DeleteOne, InsertOne, ReplaceOne, UpdateMany, UpdateOne
 from pymongo.errors import AutoReconnect, ClientBulkWriteException
 
-from saferetry._lab.binaries import DEFAULT_SERIES, pinned_mongod
+from saferetry._tools.lab.binaries import DEFAULT_SERIES, pinned_mongod
 from saferetry.testing import lose_reply
 from tests.conftest import RawClient
 from tests.support import Mongod, Proxy

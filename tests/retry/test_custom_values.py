@@ -21,7 +21,7 @@ from bson.codec_options import CodecOptions, TypeRegistry
 from pymongo import InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError
 
-from saferetry._retry.guard.custom_values import without_encoders
+from saferetry._client.retry.guard.custom_values import without_encoders
 from saferetry.errors import RetryRefusedError
 from tests.support.driving import done
 

@@ -6,7 +6,7 @@ import pytest
 from pymongo import UpdateOne
 from pymongo.errors import ConnectionFailure
 
-from saferetry._retry.loop import RetryLoop
+from saferetry._client.retry.loop import RetryLoop
 from tests.support.driving import done
 from tests.support.service import async_only
 from tests.support.sessions import entered

@@ -15,7 +15,7 @@ from pymongo import InsertOne, UpdateMany, UpdateOne
 from pymongo.errors import BulkWriteError, PyMongoError
 
 import saferetry
-from saferetry._retry.guard import multi_write
+from saferetry._client.retry.guard import multi_write
 from saferetry.errors import RetryRefusedError
 
 REJECTED = UpdateOne({"_id": "text"}, {"$inc": {"n": 1}})

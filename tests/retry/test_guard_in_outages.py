@@ -6,7 +6,7 @@ import pytest
 from pymongo import InsertOne, UpdateMany
 from pymongo.errors import AutoReconnect, OperationFailure, PyMongoError
 
-from saferetry._retry.guard import failure_index, multi_write
+from saferetry._client.retry.guard import failure_index, multi_write
 from saferetry.errors import RetryRefusedError
 from tests.retry.loops import INCREMENT
 from tests.support import PATIENCE

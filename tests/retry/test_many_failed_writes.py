@@ -9,7 +9,7 @@ from pymongo import InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError
 
 import saferetry
-from saferetry._retry.guard import write_comparison
+from saferetry._client.retry.guard import write_comparison
 from saferetry.errors import RetryRefusedError
 from tests.support import random_name
 from tests.support.driving import done

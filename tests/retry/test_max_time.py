@@ -15,8 +15,8 @@ from pymongo import DeleteOne, InsertOne, UpdateMany, UpdateOne, WriteConcern
 from pymongo.errors import AutoReconnect, ExecutionTimeout, NetworkTimeout
 
 from saferetry import events
-from saferetry._lab.ports import reserve_port
-from saferetry._retry.client_state import state_of
+from saferetry._client.retry.client_state import state_of
+from saferetry._tools.lab.ports import reserve_port
 from tests.support import PATIENCE, Fault, Mongod, eventually, hold_updates, wait_until_idle
 from tests.support.clock import shorten_backoff
 from tests.support.driving import done

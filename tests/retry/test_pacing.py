@@ -15,9 +15,9 @@ from pymongo.errors import (
 import saferetry
 from saferetry._base.error_codes import Fault
 from saferetry._base.steps import Sleep
-from saferetry._retry import pacing
-from saferetry._retry.guard import abandoned
-from saferetry._retry.pacing import PacedCall, Pacer
+from saferetry._client.retry import pacing
+from saferetry._client.retry.guard import abandoned
+from saferetry._client.retry.pacing import PacedCall, Pacer
 from tests.support import PATIENCE, hold_inserts, hold_updates
 from tests.support.clock import shorten_backoff
 from tests.support.crowd import CALLS, REJECTED, crowd

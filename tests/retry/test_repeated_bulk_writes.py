@@ -32,8 +32,8 @@ from pymongo.errors import AutoReconnect, BulkWriteError, PyMongoError
 
 import saferetry
 from saferetry._base.deadline import Deadline
-from saferetry._retry.guard import multi_write, write_comparison
-from saferetry._retry.loop import RetryLoop
+from saferetry._client.retry.guard import multi_write, write_comparison
+from saferetry._client.retry.loop import RetryLoop
 from saferetry.errors import RetryRefusedError
 from tests.support import PATIENCE, Fault
 from tests.support.driving import done

@@ -7,8 +7,8 @@ from pymongo import UpdateMany, UpdateOne
 from pymongo.errors import AutoReconnect, OperationFailure
 
 from saferetry import Settings
-from saferetry._driver.bulk import Namespace, WriteOperation
-from saferetry._retry.guard.resets import Additions
+from saferetry._client.driver.bulk import Namespace, WriteOperation
+from saferetry._client.retry.guard.resets import Additions
 from saferetry.errors import RetryRefusedError
 from tests.support.driving import done
 
@@ -192,7 +192,7 @@ def test_update_is_not_compared_with_each_value_of_a_large_failed_insert(monkeyp
     skus = [f"s{n}" for n in range(1_000)]
     additions = Additions([write("insert", {"sku": sku, "n": 1}) for sku in skus])
     assert all(map(is_reset_by, skus))
-    monkeypatch.setattr("saferetry._retry.guard.resets._token_of", Token)
+    monkeypatch.setattr("saferetry._client.retry.guard.resets._token_of", Token)
     assert not any(map(is_reset_by, [-(2**63), 0, 2**63 - 1]))
     assert 0 < len(comparisons) < 50
 

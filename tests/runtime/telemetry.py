@@ -26,7 +26,7 @@ def receipts(shop):
 
 @pytest.fixture
 def finished_spans(monkeypatch):
-    monkeypatch.setattr("saferetry._runtime.tracing.tracer", None)
+    monkeypatch.setattr("saferetry._worker.runtime.tracing.tracer", None)
     exporter = InMemorySpanExporter()
     provider = TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(exporter))

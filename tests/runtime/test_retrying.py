@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from saferetry._base.backoff import Backoff
-from saferetry._runtime.retrying import StoppedError, retry
+from saferetry._worker.runtime.retrying import StoppedError, retry
 
 DOUBLING = Backoff(multiplier=1.0, max=4.0, jitter=0.0)
 

@@ -9,11 +9,11 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from saferetry._base import clock
-from saferetry._outbox.service import OutboxService
-from saferetry._registry import registry_of
-from saferetry._runtime.access import ClientAccess
-from saferetry._runtime.retrying import StoppedError
-from saferetry._runtime.supervisor import Supervisor
+from saferetry._worker.outbox.service import OutboxService
+from saferetry._worker.registry import registry_of
+from saferetry._worker.runtime.access import ClientAccess
+from saferetry._worker.runtime.retrying import StoppedError
+from saferetry._worker.runtime.supervisor import Supervisor
 from tests.outbox.running import committing, pending, running
 from tests.support import PATIENCE, eventually, fail_command
 from tests.support.driving import done
@@ -55,7 +55,7 @@ async def stop_and_wait(service):
 
 @pytest.mark.parametrize("options", [{}, {"max_batch_size": 3}, {"transaction": False}])
 async def test_no_handler_is_repeated_after_a_graceful_stop(service, shop, options, monkeypatch):
-    monkeypatch.setattr("saferetry._consumer.processing.partition._FLUSH_INTERVAL", NEVER)
+    monkeypatch.setattr("saferetry._worker.consumer.processing.partition._FLUSH_INTERVAL", NEVER)
     seen = []
 
     @on_message(service, shop, **options)
@@ -110,7 +110,7 @@ async def test_a_message_that_fails_during_the_shutdown_gets_its_dead_letter(ser
 
 @sync_only
 async def test_a_stop_does_not_let_a_rebalance_overtake_a_handler(service, shop, monkeypatch):
-    monkeypatch.setattr("saferetry._consumer.polling.consumer._REVOKE_TIMEOUT", 0)
+    monkeypatch.setattr("saferetry._worker.consumer.polling.consumer._REVOKE_TIMEOUT", 0)
     notes = []
 
     class Revoked(Consumer):
@@ -199,7 +199,7 @@ async def test_a_failing_call_does_not_hold_up_the_shutdown(service):
 async def test_an_empty_outbox_gets_no_warning_when_no_time_is_left(service, caplog, monkeypatch):
     finish = OutboxService.finish
     monkeypatch.setattr(OutboxService, "finish", lambda outbox, _until: finish(outbox, 0))
-    monkeypatch.setattr("saferetry._runtime.supervisor._BRIEF_WAIT", PATIENCE)
+    monkeypatch.setattr("saferetry._worker.runtime.supervisor._BRIEF_WAIT", PATIENCE)
     service.app.after_commit(name="send")(lambda: None)
     async with running(service, shutdown_timeout=NEVER) as until:
         await until(lambda: any(each.name.endswith("-backlog") for each in threads_of(service)))

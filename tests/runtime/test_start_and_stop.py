@@ -12,10 +12,10 @@ import anyio
 import pytest
 
 from saferetry import App, AsyncMongoClient, MongoClient
-from saferetry._kafka.cluster import Cluster
-from saferetry._outbox.service import OutboxService
-from saferetry._registry import registry_of
-from saferetry._runtime.signals import stop_on_signals
+from saferetry._worker.kafka.cluster import Cluster
+from saferetry._worker.outbox.service import OutboxService
+from saferetry._worker.registry import registry_of
+from saferetry._worker.runtime.signals import stop_on_signals
 from saferetry.errors import ConfigurationError
 from tests.outbox.running import committing, pending
 from tests.support import PATIENCE, eventually, fail_command

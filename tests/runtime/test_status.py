@@ -114,7 +114,7 @@ def test_spare_member_is_ready(shop: Shop, protocol: str) -> None:
 def test_endless_rebalance_fails_the_liveness_probe(
     shop: Shop, monkeypatch: pytest.MonkeyPatch, kinds: list[str]
 ) -> None:
-    monkeypatch.setattr("saferetry._consumer.polling.membership._REBALANCE_GRACE", 1.0)
+    monkeypatch.setattr("saferetry._worker.consumer.polling.membership._REBALANCE_GRACE", 1.0)
     app = shop.app()
     shop.add_insert_handler(app)
     admin = shop.kafka.admin
@@ -183,7 +183,7 @@ def test_worker_that_hangs_without_a_message_is_reported(
 ) -> None:
     # As in the check of an idle partition's stored offset.
     monkeypatch.setattr(
-        "saferetry._consumer.processing.partition.Partition.seconds_in_flight", 1_000.0
+        "saferetry._worker.consumer.processing.partition.Partition.seconds_in_flight", 1_000.0
     )
     app = shop.app()
     shop.add_insert_handler(app)

@@ -7,8 +7,8 @@ import threading
 import pytest
 
 from saferetry._base import clock
-from saferetry._runtime.signals import stop_on_signals
-from saferetry._runtime.supervisor import Supervisor, join_all, wait_until
+from saferetry._worker.runtime.signals import stop_on_signals
+from saferetry._worker.runtime.supervisor import Supervisor, join_all, wait_until
 
 TIMEOUT = 60.0  # seconds
 

@@ -121,7 +121,7 @@ def test_retry_on_backs_off_further_until_the_message_succeeds(shop, monkeypatch
 def test_a_consumer_has_outbox_gauges_before_it_has_published(shop, monkeypatch):
     monkeypatch.setattr("saferetry.events._listeners", set())
     monkeypatch.setattr(
-        "saferetry._health.gauges._BACKLOG_INTERVAL", 3_600
+        "saferetry._worker.health.gauges._BACKLOG_INTERVAL", 3_600
     )  # only the first counts
     registry = CollectorRegistry()
     metrics.to_prometheus(registry)

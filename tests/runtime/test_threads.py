@@ -9,33 +9,33 @@ import pytest
 from confluent_kafka import KafkaError
 
 import saferetry
-from saferetry._consumer.processing.dead_letters import DeadLetterProducer
-from saferetry._kafka.config import KafkaConfig
-from saferetry._outbox.relay.keeper import LeaseKeeper
-from saferetry._outbox.relay.producer import TransactionalProducer
+from saferetry._worker.consumer.processing.dead_letters import DeadLetterProducer
+from saferetry._worker.kafka.config import KafkaConfig
+from saferetry._worker.outbox.relay.keeper import LeaseKeeper
+from saferetry._worker.outbox.relay.producer import TransactionalProducer
 from saferetry.errors import SafeRetryError
 from tests.support import eventually
 
 pytestmark = pytest.mark.slow  # starts and stops many consumers
 
-CONSUMER = "_consumer.service.ConsumerService"
+CONSUMER = "_worker.consumer.service.ConsumerService"
 # By a thread's name, a function that it calls.
 LOOPS = {
     "poll": f"{CONSUMER}._connect",
     "0": f"{CONSUMER}._work",
     "presence": f"{CONSUMER}._be_present",
     "slow": f"{CONSUMER}._watch",
-    "relay": "_outbox.relay.loop.Relay._compete",
-    "calls-0": "_outbox.calls.workers.CallWorkers._claim",
-    "leases": "_outbox.calls.leases.CallLeases.keep",
-    "health": "_health.gauges.Sampler._sample_state",
-    "backlog": "_health.gauges.Sampler._sample_backlog",
-    "logins": "_kafka.logins.KafkaLogins.rejections",
+    "relay": "_worker.outbox.relay.loop.Relay._compete",
+    "calls-0": "_worker.outbox.calls.workers.CallWorkers._claim",
+    "leases": "_worker.outbox.calls.leases.CallLeases.keep",
+    "health": "_worker.health.gauges.Sampler._sample_state",
+    "backlog": "_worker.health.gauges.Sampler._sample_backlog",
+    "logins": "_worker.kafka.logins.KafkaLogins.rejections",
 }
 OF_SHUTDOWN = {
     "offsets": f"{CONSUMER}._store_final_offsets",
-    "drain": "_outbox.service.OutboxService._has_new_calls",
-    "abort": "_runtime.access._abort",
+    "drain": "_worker.outbox.service.OutboxService._has_new_calls",
+    "abort": "_worker.runtime.access._abort",
 }
 
 
@@ -56,7 +56,7 @@ def app(shop):
 
 @pytest.mark.parametrize("thread", LOOPS)
 def test_each_loop_ends_the_run(shop, app, monkeypatch, thread):
-    monkeypatch.setattr("saferetry._health.gauges.is_exported", True)
+    monkeypatch.setattr("saferetry._worker.health.gauges.is_exported", True)
     monkeypatch.setattr(f"saferetry.{LOOPS[thread]}", crash)
     shop.add_insert_handler(app)
     with ended_by(thread), shop.running(app, shutdown_timeout=0.5) as run:

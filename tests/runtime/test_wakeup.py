@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from saferetry._base import clock
-from saferetry._runtime.wakeup import PollPause, Wakeup
+from saferetry._worker.runtime.wakeup import PollPause, Wakeup
 
 NEVER = 3_600  # seconds
 

@@ -10,13 +10,13 @@ from pymongo import WriteConcern
 
 from saferetry import App, MongoClient
 from saferetry._base.steps import run
-from saferetry._health import gauges
-from saferetry._outbox.calls.parked import find_parked
-from saferetry._outbox.relay.lease import Lease
-from saferetry._outbox.relay.pending import PendingMessages
-from saferetry._outbox.relay.spans import Place, Span
-from saferetry._outbox.report import report_on
-from saferetry._registry import registry_of
+from saferetry._worker.health import gauges
+from saferetry._worker.outbox.calls.parked import find_parked
+from saferetry._worker.outbox.relay.lease import Lease
+from saferetry._worker.outbox.relay.pending import PendingMessages
+from saferetry._worker.outbox.relay.spans import Place, Span
+from saferetry._worker.outbox.report import report_on
+from saferetry._worker.registry import registry_of
 from tests.cli.inspected import REFERENCE, expose
 from tests.cli.runner import run_cli
 from tests.support import CommandLog, eventually, fail_command

@@ -6,7 +6,7 @@ import time
 import uuid
 from collections.abc import Callable
 
-from saferetry._lab.process import LabError
+from saferetry._tools.lab.process import LabError
 from tests.support.commands import CommandLog
 from tests.support.failpoints import fail_command, failpoint, hold_inserts, hold_updates
 from tests.support.mongod import Mongod

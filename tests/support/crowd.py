@@ -3,7 +3,7 @@
 import pytest
 
 from saferetry._base.steps import Wakeup
-from saferetry._retry import pacing
+from saferetry._client.retry import pacing
 from tests.support import fail_command
 from tests.support.clock import shorten_backoff
 

@@ -10,9 +10,9 @@ from saferetry import metrics
 def gauge(monkeypatch, shop):
     """Exports the gauges, and returns the value of one for the shop's app."""
     monkeypatch.setattr("saferetry.events._listeners", set())
-    monkeypatch.setattr("saferetry._health.gauges.is_exported", False)
-    monkeypatch.setattr("saferetry._health.gauges._SAMPLE_INTERVAL", 0.1)
-    monkeypatch.setattr("saferetry._health.gauges._REST_RATIO", 1)
+    monkeypatch.setattr("saferetry._worker.health.gauges.is_exported", False)
+    monkeypatch.setattr("saferetry._worker.health.gauges._SAMPLE_INTERVAL", 0.1)
+    monkeypatch.setattr("saferetry._worker.health.gauges._REST_RATIO", 1)
     registry = CollectorRegistry()
     metrics.to_prometheus(registry)
 

@@ -9,8 +9,8 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from saferetry._base import backoff
-from saferetry._consumer.polling.consumer import is_retryable
-from saferetry._runtime.retrying import retry
+from saferetry._worker.consumer.polling.consumer import is_retryable
+from saferetry._worker.runtime.retrying import retry
 from tests.support.shop import Shop
 
 TIMEOUT = 60.0  # seconds
@@ -35,7 +35,7 @@ def committed_offset(shop: Shop) -> int:
 
 def use_consumer(monkeypatch: pytest.MonkeyPatch, consumer_class: type[Consumer]) -> None:
     """Make apps use a subclass, for answers that no broker gives on demand."""
-    monkeypatch.setattr("saferetry._kafka.clients.Consumer", consumer_class)
+    monkeypatch.setattr("saferetry._worker.kafka.clients.Consumer", consumer_class)
 
 
 def numbers(*bounds: int) -> list[str]:

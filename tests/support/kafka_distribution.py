@@ -12,7 +12,7 @@ from pathlib import Path
 from filelock import FileLock
 from platformdirs import user_cache_path
 
-from saferetry._lab.process import LabError
+from saferetry._tools.lab.process import LabError
 
 NEWEST = "4.4.0"
 _RELEASES = {"3.9": "3.9.2", "4.2": "4.2.2", "4.4": NEWEST}

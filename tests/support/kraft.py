@@ -11,8 +11,8 @@ from pathlib import Path
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, ClusterMetadata
 
-from saferetry._lab.ports import reserve_port
-from saferetry._lab.process import LabError
+from saferetry._tools.lab.ports import reserve_port
+from saferetry._tools.lab.process import LabError
 from tests.support import eventually
 from tests.support.kafka_distribution import VERSION, java_command, run_tool
 from tests.support.process import Process

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 
-from saferetry._lab import mongod as demo
+from saferetry._tools.lab import mongod as demo
 from tests.support.process import paused, terminate
 
 _SHUTDOWN_TIMEOUT = 60.0  # seconds

@@ -8,7 +8,7 @@ from typing import Any
 
 from pymongo import MongoClient
 
-from saferetry._lab.frames import HELLO_COMMANDS
+from saferetry._tools.lab.frames import HELLO_COMMANDS
 
 Client = MongoClient[dict[str, Any]]
 

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from saferetry._lab.process import LabError
+from saferetry._tools.lab.process import LabError
 from tests.support.broker import Broker
 from tests.support.kafka_distribution import VERSION, class_archive
 from tests.support.kraft import KraftCluster

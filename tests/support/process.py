@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 
-from saferetry._lab import process as demo
+from saferetry._tools.lab import process as demo
 
 _PR_SET_PDEATHSIG = 1
 

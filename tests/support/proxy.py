@@ -8,8 +8,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
-from saferetry._lab import proxy as demo
-from saferetry._lab.frames import Frame, read_frame
+from saferetry._tools.lab import proxy as demo
+from saferetry._tools.lab.frames import Frame, read_frame
 from tests.support import faults
 
 Mode = Literal[

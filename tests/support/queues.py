@@ -8,7 +8,7 @@ from uuid import uuid4
 
 import pytest
 
-from saferetry._transaction.queues import QUEUES, Caller
+from saferetry._engine.transaction.queues import QUEUES, Caller
 from tests.support import eventually
 from tests.support.driving import done
 
@@ -27,7 +27,7 @@ def totals(service):
 @pytest.fixture
 def endless_turns(monkeypatch):
     """Let no turn expire, so that a call which must not wait cannot get through by waiting."""
-    monkeypatch.setattr("saferetry._transaction.queues._LEASE", math.inf)
+    monkeypatch.setattr("saferetry._engine.transaction.queues._LEASE", math.inf)
 
 
 async def increment(service, name="a"):

@@ -17,7 +17,7 @@ from typing import Any, Self
 from pymongo import MongoClient
 from pymongo.errors import AutoReconnect, PyMongoError
 
-from saferetry._lab.process import LabError
+from saferetry._tools.lab.process import LabError
 from tests.support.mongod import PROMPT_SHUTDOWN, Mongod
 from tests.support.proxy import Proxy
 

@@ -16,7 +16,7 @@ from confluent_kafka.admin import (
 )
 from cryptography.hazmat.primitives import serialization
 
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.lab.ports import reserve_port
 from tests.support import eventually, random_name
 from tests.support.broker import Broker
 from tests.support.kraft import KraftCluster

@@ -9,7 +9,9 @@ from typing import NoReturn
 
 import pytest
 
-from saferetry._lab.mongod import Mongod  # the base class, which the demo and the plugin start
+from saferetry._tools.lab.mongod import (
+    Mongod,  # the base class, which the demo and the plugin start
+)
 from tests.support.broker import Broker
 
 # The fixtures that start a server. Whatever depends on one of them needs no entry.

@@ -122,17 +122,17 @@ def service(api: Api, proxy: Callable[..., Proxy], admin: RawClient, database_na
 @pytest.fixture
 def as_separate_processes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the reaper judge this process's calls only by what the server shows, as others would."""
-    monkeypatch.setattr("saferetry._retry.reaper._sessions_running_here", set)
+    monkeypatch.setattr("saferetry._client.retry.reaper._sessions_running_here", set)
 
 
 @pytest.fixture
 def replay_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     """Rerun the handler after an abort instead of replaying, as when a read has changed."""
-    monkeypatch.setattr("saferetry._transaction.replay.log._MAX_STATEMENTS", 0)
+    monkeypatch.setattr("saferetry._engine.transaction.replay.log._MAX_STATEMENTS", 0)
 
 
 @pytest.fixture
 def whole_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a batch of messages from ending or being flushed early because the machine is slow."""
-    monkeypatch.setattr("saferetry._consumer.processing.batch._MAX_DURATION", PATIENCE)
-    monkeypatch.setattr("saferetry._transaction.buffering._SLOW_FLUSH", PATIENCE)
+    monkeypatch.setattr("saferetry._worker.consumer.processing.batch._MAX_DURATION", PATIENCE)
+    monkeypatch.setattr("saferetry._engine.transaction.buffering._SLOW_FLUSH", PATIENCE)

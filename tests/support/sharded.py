@@ -15,8 +15,13 @@ from typing import Any, Self
 from bson import MaxKey, MinKey
 from pymongo import MongoClient, WriteConcern
 
-from saferetry._lab.binaries import DEFAULT_SERIES, find_mongod, library_environment, pinned_mongod
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.lab.binaries import (
+    DEFAULT_SERIES,
+    find_mongod,
+    library_environment,
+    pinned_mongod,
+)
+from saferetry._tools.lab.ports import reserve_port
 from tests.support.failpoints import Client
 from tests.support.mongod import PROMPT_SHUTDOWN, Mongod
 from tests.support.process import Process

@@ -15,7 +15,7 @@ from confluent_kafka.admin import OffsetSpec
 
 import saferetry
 from saferetry import App, Settings
-from saferetry._driver.backend import event_loop_of
+from saferetry._client.driver.backend import event_loop_of
 from tests.support import PATIENCE, eventually, random_name
 from tests.support.broker import Broker
 from tests.support.kafka_distribution import HAS_CONSUMER_PROTOCOL

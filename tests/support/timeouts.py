@@ -33,7 +33,7 @@ def patient_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
 def patient_aborts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let a handler wait for its abort on a busy server, instead of killing the session."""
     for name in ("_RESTART_TIMEOUT", "_RELEASE_TIMEOUT"):
-        monkeypatch.setattr(f"saferetry._transaction.cleanup.{name}", PATIENCE)
+        monkeypatch.setattr(f"saferetry._engine.transaction.cleanup.{name}", PATIENCE)
 
 
 @contextmanager

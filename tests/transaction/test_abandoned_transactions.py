@@ -33,7 +33,7 @@ def kill_during_call(service: Service, proxy: Proxy, processes: Any, last: int) 
 def idle_transactions_are_spared(monkeypatch):
     """Only the reaping of a disconnected transaction can unblock a call within its budget."""
     for name in ("_MAX_IDLE", "_MAX_IDLE_SAME_KEY", "MAX_IDLE_OTHER_APP"):
-        monkeypatch.setattr(f"saferetry._retry.reaper.{name}", 3_600)
+        monkeypatch.setattr(f"saferetry._client.retry.reaper.{name}", 3_600)
 
 
 @pytest.mark.usefixtures("idle_transactions_are_spared")
@@ -98,7 +98,7 @@ SLOW_FILTER = {"$where": "sleep(600) || true"}
 
 @pytest.mark.parametrize("is_idle", [True, False], ids=["idle", "its connection was closed"])
 async def test_late_reaping_spares_the_next_handler(service, monkeypatch, is_idle):
-    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE", 0.2 if is_idle else 3.0)
+    monkeypatch.setattr("saferetry._client.retry.reaper._MAX_IDLE", 0.2 if is_idle else 3.0)
 
     @service.once()
     async def handle(key: str) -> None:
@@ -128,7 +128,7 @@ async def test_late_reaping_spares_the_next_write(service, admin):
 
 
 async def test_handlers_reuse_their_session_until_the_client_is_closed(service, monkeypatch):
-    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE", 60.0)
+    monkeypatch.setattr("saferetry._client.retry.reaper._MAX_IDLE", 60.0)
 
     @service.once()
     async def handle(key: str) -> None:

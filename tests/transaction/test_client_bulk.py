@@ -7,7 +7,7 @@ import pytest
 from pymongo import DeleteOne, InsertOne, UpdateOne
 from pymongo.errors import ClientBulkWriteException, DuplicateKeyError, InvalidOperation
 
-from saferetry._transaction.replay.log import StatementLog
+from saferetry._engine.transaction.replay.log import StatementLog
 from tests.support import fail_command
 from tests.support.driving import Work, done
 from tests.support.faults import allow_unfired

@@ -130,7 +130,7 @@ async def test_commit_that_needs_a_collection_tolerates_only_that_it_exists(
     service, admin, monkeypatch, can_create
 ):
     """A commit across shards is rejected like this if the transaction has created a collection."""
-    monkeypatch.setattr("saferetry._transaction.replay.log.is_from_mongos", lambda _: True)
+    monkeypatch.setattr("saferetry._engine.transaction.replay.log.is_from_mongos", lambda _: True)
     service.plain_db.create_collection("c", validator={"key": {"$type": "string"}})
     handle = counting_handler(service)
     await done(handle("first"))

@@ -13,9 +13,9 @@ from pymongo.errors import OperationFailure, PyMongoError
 
 from saferetry import events
 from saferetry._base.steps import Wakeup
-from saferetry._transaction.cleanup import SessionCleanup
-from saferetry._transaction.queues import QUEUES
-from saferetry._transaction.sender import StatementSender
+from saferetry._engine.transaction.cleanup import SessionCleanup
+from saferetry._engine.transaction.queues import QUEUES
+from saferetry._engine.transaction.sender import StatementSender
 from saferetry.errors import TransactionUsageError
 from tests.support import PATIENCE, eventually
 from tests.support.driving import done
@@ -67,7 +67,7 @@ async def test_400_tasks_at_once_need_at_most_two_transactions_each(service):
 async def test_transactions_for_each_call_are_bounded(service, shape, per_call, monkeypatch):
     # How often a waiter follows a commit too early depends on the machine's speed. test_queues.py
     # limits that on the driven clock.
-    monkeypatch.setattr("saferetry._transaction.queues._LOCAL_COMMIT", math.inf)
+    monkeypatch.setattr("saferetry._engine.transaction.queues._LOCAL_COMMIT", math.inf)
 
     @service.once()
     async def nested(key):
@@ -401,8 +401,8 @@ async def test_call_that_waits_for_one_document_does_not_keep_another(service, i
 @pytest.mark.usefixtures("endless_turns")
 async def test_oldest_call_gets_both_documents_that_a_younger_one_waits_for(service, monkeypatch):
     # As after a long contention: the first call is overdue, and the second gives nothing up.
-    monkeypatch.setattr("saferetry._transaction.contention._PATIENCE", 0)
-    monkeypatch.setattr("saferetry._transaction.contention.Contention._patience", math.inf)
+    monkeypatch.setattr("saferetry._engine.transaction.contention._PATIENCE", 0)
+    monkeypatch.setattr("saferetry._engine.transaction.contention.Contention._patience", math.inf)
 
     @service.once()
     async def one_by_one(key):
@@ -430,7 +430,7 @@ async def test_oldest_call_gets_both_documents_that_a_younger_one_waits_for(serv
 
 @pytest.mark.usefixtures("endless_turns")
 async def test_late_statement_of_a_waiting_call_is_reaped(service, admin, monkeypatch):
-    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE", 0.2)
+    monkeypatch.setattr("saferetry._client.retry.reaper._MAX_IDLE", 0.2)
 
     @service.once()
     async def both(key):

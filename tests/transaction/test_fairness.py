@@ -13,11 +13,11 @@ from pymongo import UpdateOne
 from saferetry import events
 from saferetry._base import backoff, clock
 from saferetry._base.steps import run
-from saferetry._consumer.processing.execution import BatchExecutor
-from saferetry._transaction import contention
-from saferetry._transaction.budget import RetryBudget
-from saferetry._transaction.queues import QUEUES, Caller
-from saferetry._transaction.sender import StatementSender
+from saferetry._engine.transaction import contention
+from saferetry._engine.transaction.budget import RetryBudget
+from saferetry._engine.transaction.queues import QUEUES, Caller
+from saferetry._engine.transaction.sender import StatementSender
+from saferetry._worker.consumer.processing.execution import BatchExecutor
 from saferetry.testing import feed_async, make_message
 from tests.support.driving import done
 from tests.support.queues import INCREMENT, counting, increment, locked_elsewhere, totals
@@ -172,7 +172,7 @@ async def test_pause_after_a_slow_try_leaves_time_before_the_deadline(
     service, driven_clock, locked_for, monkeypatch
 ):
     monkeypatch.setattr("tenacity.wait.random.uniform", lambda _low, high: high)  # the ceilings
-    monkeypatch.setattr("saferetry._transaction.contention._FIRST_PAUSE_IN_TRIES", 400)
+    monkeypatch.setattr("saferetry._engine.transaction.contention._FIRST_PAUSE_IN_TRIES", 400)
     monkeypatch.setattr(backoff, "WRITE_CONFLICT", backoff.Backoff(multiplier=0.001, max=100))
     slow_down_tries(monkeypatch, driven_clock, 0.25)
     with locked_for(0.01):

@@ -18,7 +18,7 @@ from pymongo import DeleteOne, ReturnDocument, UpdateMany, UpdateOne, WriteConce
 from pymongo.errors import DuplicateKeyError, OperationFailure
 
 from saferetry._base.error_codes import Code
-from saferetry._transaction.replay.observation import Observation
+from saferetry._engine.transaction.replay.observation import Observation
 from tests.support.driving import done
 from tests.support.service import sync_only
 from tests.support.sessions import open_transactions
@@ -204,7 +204,7 @@ async def test_handler_acts_as_if_the_other_clients_writes_had_come_first(servic
 @sync_only
 async def test_programs_notice_a_replay_that_compares_nothing(service, monkeypatch):
     monkeypatch.setattr(
-        "saferetry._transaction.replay.log.observe_reply", lambda *_: Observation(exact=0)
+        "saferetry._engine.transaction.replay.log.observe_reply", lambda *_: Observation(exact=0)
     )
     trial = Trial(service)
     for seed in SEEDS:

@@ -12,8 +12,8 @@ from pymongo import InsertOne, WriteConcern
 from pymongo.errors import OperationFailure, PyMongoError
 
 from saferetry import App, outside_transaction
-from saferetry._transaction.commit import TransactionCommitter
-from saferetry._transaction.queues import QUEUES
+from saferetry._engine.transaction.commit import TransactionCommitter
+from saferetry._engine.transaction.queues import QUEUES
 from saferetry.errors import TransactionUsageError
 from saferetry.testing import deliver_twice, feed_async
 from tests.support import PATIENCE, Mongod, eventually, fail_command, random_name
@@ -35,7 +35,7 @@ def collections(service):
 
 @pytest.fixture
 def impatient(monkeypatch):
-    monkeypatch.setattr("saferetry._transaction.outside._PATIENCE", 0.3)
+    monkeypatch.setattr("saferetry._engine.transaction.outside._PATIENCE", 0.3)
 
 
 async def conflict_once(service):
@@ -313,7 +313,7 @@ async def test_writes_in_the_block_share_the_thread_that_watches_them(service, m
 
 @pytest.mark.usefixtures("impatient")
 async def test_a_decorated_call_does_not_queue_behind_its_own_handler(service, monkeypatch):
-    monkeypatch.setattr("saferetry._transaction.queues._LEASE", 10 * PATIENCE)
+    monkeypatch.setattr("saferetry._engine.transaction.queues._LEASE", 10 * PATIENCE)
 
     @service.app.once(key="key", timeout=PATIENCE)
     @service.api.function
@@ -561,7 +561,7 @@ async def test_the_servers_refusal_names_the_way_out(service):
 
 @pytest.mark.usefixtures("replay_disabled")
 async def test_a_handler_that_is_too_large_to_replay_keeps_its_locks(service, monkeypatch, caplog):
-    monkeypatch.setattr("saferetry._transaction.outside._PATIENCE", 0.01)
+    monkeypatch.setattr("saferetry._engine.transaction.outside._PATIENCE", 0.01)
 
     @service.once()
     async def handle(key):

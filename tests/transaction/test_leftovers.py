@@ -12,8 +12,8 @@ from bson import Binary
 from pymongo.errors import BulkWriteError, DuplicateKeyError, OperationFailure
 
 from saferetry._base.error_codes import Code
-from saferetry._retry.client_state import state_of
-from saferetry._retry.unreleased import kill_later
+from saferetry._client.retry.client_state import state_of
+from saferetry._client.retry.unreleased import kill_later
 from tests.support import fail_command
 from tests.support.driving import done
 from tests.support.handlers import HandlerError
@@ -101,7 +101,9 @@ async def test_only_cursors_of_earlier_replays_are_closed_while_the_handler_runs
 @pytest.mark.usefixtures("without_cycle_collector")
 @pytest.mark.parametrize("event", ["commit", "replay", "bulk replay", "rerun", "error"])
 async def test_statements_are_freed_when_the_call_returns(service, event, monkeypatch):
-    monkeypatch.setattr("saferetry._transaction.sender.WATCH_AFTER", 0)  # as in a slow attempt
+    monkeypatch.setattr(
+        "saferetry._engine.transaction.sender.WATCH_AFTER", 0
+    )  # as in a slow attempt
     service.plain_db.c.insert_one({"_id": "taken"})
     service.connect(uuidRepresentation="standard")
     references: list[weakref.ref[UUID]] = []

@@ -9,7 +9,7 @@ from contextvars import copy_context
 import pytest
 from pymongo.errors import DuplicateKeyError, InvalidOperation, OperationFailure
 
-from saferetry._transaction.transaction import ServerTransaction
+from saferetry._engine.transaction.transaction import ServerTransaction
 from saferetry.errors import TransactionUsageError
 from tests.support import PATIENCE, fail_command
 from tests.support.driving import done
@@ -103,7 +103,7 @@ async def test_inner_abort_undoes_a_nested_call_with_its_record(service, is_boun
 
 
 async def test_nothing_is_committed_that_rests_on_aborted_writes(service, monkeypatch):
-    monkeypatch.setattr("saferetry._attempt.attempt._MAX_DIVERGED_REPLAYS", 2)
+    monkeypatch.setattr("saferetry._engine.attempt.attempt._MAX_DIVERGED_REPLAYS", 2)
 
     @service.once()
     async def handle(key):

@@ -13,7 +13,7 @@ from pymongo.errors import DuplicateKeyError, PyMongoError
 
 from saferetry import events
 from saferetry._base import clock
-from saferetry._transaction.queues import QUEUES
+from saferetry._engine.transaction.queues import QUEUES
 from tests.support import PATIENCE, eventually
 from tests.support.driving import done
 from tests.support.queues import (
@@ -213,7 +213,7 @@ async def test_call_with_less_time_than_a_turn_takes_goes_to_the_back(
 async def test_handler_that_hangs_past_its_deadline_loses_its_locks(
     service, skip_time, monkeypatch, has_turn
 ):
-    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE", 0.2)
+    monkeypatch.setattr("saferetry._client.retry.reaper._MAX_IDLE", 0.2)
     is_late, is_over = threading.Event(), threading.Event()
 
     @service.once(timeout=PATIENCE)

@@ -9,10 +9,10 @@ import pytest
 
 from saferetry import MongoClient
 from saferetry._base.steps import Wakeup
-from saferetry._consumer.processing.execution import YieldingBudget
-from saferetry._transaction.budget import RetryBudget
-from saferetry._transaction.queues import QUEUES, DocumentQueues
-from saferetry._transaction.ticket_lock import TicketLock
+from saferetry._engine.transaction.budget import RetryBudget
+from saferetry._engine.transaction.queues import QUEUES, DocumentQueues
+from saferetry._engine.transaction.ticket_lock import TicketLock
+from saferetry._worker.consumer.processing.execution import YieldingBudget
 from tests.support.queues import request
 
 
@@ -411,7 +411,7 @@ def test_forked_process_does_not_wait_for_its_parents_calls():
 
 
 def test_only_the_latest_backoffs_are_remembered(queues, monkeypatch):
-    monkeypatch.setattr("saferetry._transaction.queues._MAX_LEVELS", 2)
+    monkeypatch.setattr("saferetry._engine.transaction.queues._MAX_LEVELS", 2)
     turns = [request(queues, document) for document in "abc"]
     for turn in turns:
         queues.backoff_level(turn, was_too_short=True)

@@ -14,7 +14,7 @@ from pymongo.server_api import ServerApi
 
 from saferetry import MongoClient
 from saferetry._base.steps import run
-from saferetry._retry.reaper import (
+from saferetry._client.retry.reaper import (
     END_OF_TAGS,
     LOWEST_TAG,
     MAX_ALLOWANCE,
@@ -35,9 +35,9 @@ INCREMENT = {"$inc": {"n": 1}}
 
 @pytest.fixture
 def eager_reaper(monkeypatch):
-    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE", 0.2)
-    monkeypatch.setattr("saferetry._retry.reaper._REAP_INTERVAL", 0.05)
-    monkeypatch.setattr("saferetry._transaction.sender._REAP_AFTER", 0.05)
+    monkeypatch.setattr("saferetry._client.retry.reaper._MAX_IDLE", 0.2)
+    monkeypatch.setattr("saferetry._client.retry.reaper._REAP_INTERVAL", 0.05)
+    monkeypatch.setattr("saferetry._engine.transaction.sender._REAP_AFTER", 0.05)
 
 
 @pytest.mark.usefixtures("as_separate_processes")
@@ -120,8 +120,8 @@ async def test_idle_transaction_of_another_app_is_left_alone(service, proxy, adm
 @pytest.fixture
 def reap(service, proxy, monkeypatch):
     """A function that searches with another client, for a call of the app that is blocked."""
-    monkeypatch.setattr("saferetry._retry.reaper._REAP_INTERVAL", 0)
-    monkeypatch.setattr("saferetry._retry.reaper._REAP_TIMEOUT", PATIENCE)
+    monkeypatch.setattr("saferetry._client.retry.reaper._REAP_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._client.retry.reaper._REAP_TIMEOUT", PATIENCE)
     with MongoClient(proxy().uri()) as client:
 
         def search(app=service.app.name):
@@ -137,8 +137,8 @@ def transactions(service):
 
 @pytest.mark.parametrize("is_connected", [True, False])
 async def test_own_process_spares_a_stalled_handler(service, reap, monkeypatch, is_connected):
-    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE", 0)
-    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE_DISCONNECTED", 0)
+    monkeypatch.setattr("saferetry._client.retry.reaper._MAX_IDLE", 0)
+    monkeypatch.setattr("saferetry._client.retry.reaper._MAX_IDLE_DISCONNECTED", 0)
 
     @service.once()
     async def handle(key):
@@ -155,7 +155,7 @@ async def test_own_process_spares_a_stalled_handler(service, reap, monkeypatch, 
 @sync_only
 @pytest.mark.filterwarnings("ignore:.*fork")
 async def test_forked_child_reaps_its_stalled_parent(service, mongod, monkeypatch):
-    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE", 0)
+    monkeypatch.setattr("saferetry._client.retry.reaper._MAX_IDLE", 0)
     tag = TransactionTag.for_call(service.app.name, "0" * 32)
 
     @service.once()
@@ -173,7 +173,7 @@ async def test_forked_child_reaps_its_stalled_parent(service, mongod, monkeypatc
 
 
 async def test_own_process_reaps_what_it_could_not_abort(service, admin, reap, monkeypatch):
-    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE", 0)
+    monkeypatch.setattr("saferetry._client.retry.reaper._MAX_IDLE", 0)
 
     @service.once()
     async def handle(key):
@@ -193,7 +193,7 @@ async def test_own_process_reaps_what_it_could_not_abort(service, admin, reap, m
 @pytest.mark.usefixtures("as_separate_processes")
 @pytest.mark.parametrize("is_busy", [True, False], ids=["busy", "stalled"])
 async def test_only_a_handler_that_keeps_sending_is_spared(service, reap, monkeypatch, is_busy):
-    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE", 2.0)
+    monkeypatch.setattr("saferetry._client.retry.reaper._MAX_IDLE", 2.0)
 
     @service.once()
     async def handle(key):
@@ -209,7 +209,7 @@ async def test_only_a_handler_that_keeps_sending_is_spared(service, reap, monkey
 
 @pytest.mark.usefixtures("as_separate_processes")
 async def test_closed_connection_alone_is_no_death(service, admin, reap, monkeypatch):
-    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE_DISCONNECTED", 5.0)
+    monkeypatch.setattr("saferetry._client.retry.reaper._MAX_IDLE_DISCONNECTED", 5.0)
 
     @service.once()
     async def handle(key):
@@ -227,7 +227,7 @@ async def test_closed_connection_alone_is_no_death(service, admin, reap, monkeyp
 async def test_slow_handler_whose_idle_connections_close_is_reaped_only_once(
     service, reap, monkeypatch, driven_clock
 ):
-    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE_DISCONNECTED", 0)
+    monkeypatch.setattr("saferetry._client.retry.reaper._MAX_IDLE_DISCONNECTED", 0)
 
     @service.once()
     async def handle(key):
@@ -300,7 +300,7 @@ def test_tag_of_release_0_2_identifies_its_call():
 async def test_reaper_does_without_the_list_of_sessions_only_if_that_is_forbidden(
     service, admin, proxy, monkeypatch, code, is_reaped
 ):
-    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE", 0)
+    monkeypatch.setattr("saferetry._client.retry.reaper._MAX_IDLE", 0)
     tag = TransactionTag.for_call(service.app.name, "0" * 32)
     name = app_name()
     rejected = fail_command(admin, app_name=name, commands=["aggregate"], errorCode=code)
@@ -322,7 +322,7 @@ async def test_reaper_does_without_the_list_of_sessions_only_if_that_is_forbidde
 async def test_idle_transaction_of_another_app_is_reaped_after_a_long_wait(
     service, reap, monkeypatch
 ):
-    monkeypatch.setattr("saferetry._retry.reaper.MAX_IDLE_OTHER_APP", 0)
+    monkeypatch.setattr("saferetry._client.retry.reaper.MAX_IDLE_OTHER_APP", 0)
 
     @service.once()
     async def handle(key):

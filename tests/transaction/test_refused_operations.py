@@ -94,7 +94,7 @@ async def test_clients_whose_host_cannot_be_resolved_are_compared_by_name(servic
         raise OSError
 
     resolver = SimpleNamespace(getaddrinfo=unknown_host, SOCK_STREAM=None)
-    monkeypatch.setattr("saferetry._driver.cluster_identity.socket", resolver)
+    monkeypatch.setattr("saferetry._client.driver.cluster_identity.socket", resolver)
     other = service.api.client(service.proxy.uri(), connect=False)
 
     @service.once()
@@ -110,9 +110,11 @@ async def test_write_of_a_client_whose_cluster_cannot_be_identified_is_not_sent(
     service, admin, monkeypatch
 ):
     # As if the two clients were connected to different mongos.
-    monkeypatch.setattr("saferetry._driver.cluster_identity._share_a_server", lambda *_: False)
-    monkeypatch.setattr("saferetry._driver.cluster_identity.may_be_sharded", lambda _: True)
-    monkeypatch.setattr("saferetry._driver.cluster_identity._probed", {})
+    monkeypatch.setattr(
+        "saferetry._client.driver.cluster_identity._share_a_server", lambda *_: False
+    )
+    monkeypatch.setattr("saferetry._client.driver.cluster_identity.may_be_sharded", lambda _: True)
+    monkeypatch.setattr("saferetry._client.driver.cluster_identity._probed", {})
     name = app_name()
     other = service.api.client(service.proxy.uri(appName=name))
 

@@ -117,7 +117,7 @@ async def test_handler_is_rerun_if_a_read_has_changed(service):
 
 
 async def test_attempts_with_other_causes_do_not_count_as_diverging_replays(service, monkeypatch):
-    monkeypatch.setattr("saferetry._attempt.attempt._MAX_DIVERGED_REPLAYS", 3)
+    monkeypatch.setattr("saferetry._engine.attempt.attempt._MAX_DIVERGED_REPLAYS", 3)
     service.plain_db.c.insert_one({"_id": 1, "n": 0})
 
     @service.once(retry_on=TimeoutError)
@@ -139,7 +139,7 @@ async def test_attempts_with_other_causes_do_not_count_as_diverging_replays(serv
 async def test_nondeterministic_read_fails_with_an_explanation_after_limited_attempts(
     service, monkeypatch
 ):
-    monkeypatch.setattr("saferetry._attempt.attempt._MAX_DIVERGED_REPLAYS", 10)
+    monkeypatch.setattr("saferetry._engine.attempt.attempt._MAX_DIVERGED_REPLAYS", 10)
     service.plain_db.c.insert_many([{"_id": number} for number in range(100)])
 
     @service.once()
@@ -309,7 +309,7 @@ async def test_handler_is_rerun_if_a_write_is_rejected_in_the_replay(service):
 
 
 async def test_handler_is_rerun_if_a_bulk_write_is_too_large_to_log(service, monkeypatch):
-    monkeypatch.setattr("saferetry._transaction.replay.log._MAX_BULK_SIZE", 2)
+    monkeypatch.setattr("saferetry._engine.transaction.replay.log._MAX_BULK_SIZE", 2)
 
     @service.once()
     async def handle(key: str) -> None:

@@ -13,7 +13,7 @@ from bson.raw_bson import RawBSONDocument
 from pymongo import UpdateOne
 from pymongo.errors import BulkWriteError, DuplicateKeyError
 
-from saferetry._transaction.replay.order import order_of
+from saferetry._engine.transaction.replay.order import order_of
 from tests.support.driving import done
 from tests.support.elections import hold_election
 from tests.support.service import Service

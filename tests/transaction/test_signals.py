@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from saferetry._transaction.ticket_lock import TicketLock
+from saferetry._engine.transaction.ticket_lock import TicketLock
 from tests.support import PATIENCE
 from tests.support.handlers import HandlerError
 from tests.support.service import sync_only
@@ -81,7 +81,7 @@ async def test_signal_handlers_write_during_a_statement_runs_outside_the_transac
 async def test_signal_during_the_abort_is_raised_once_the_locks_are_released(
     service, admin, monkeypatch
 ):
-    monkeypatch.setattr("saferetry._transaction.cleanup._RELEASE_TIMEOUT", PATIENCE)
+    monkeypatch.setattr("saferetry._engine.transaction.cleanup._RELEASE_TIMEOUT", PATIENCE)
     may_arrive = threading.Event()
 
     def interrupt_and_hold() -> None:

@@ -12,7 +12,7 @@ from bson.raw_bson import RawBSONDocument
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from saferetry._transaction.replay.snapshots import snapshot
+from saferetry._engine.transaction.replay.snapshots import snapshot
 
 CODEC = CodecOptions(type_registry=TypeRegistry(fallback_encoder=list))
 SCALARS = st.sampled_from(

@@ -7,7 +7,7 @@ from pymongo import InsertOne, WriteConcern
 from pymongo.errors import ConfigurationError
 
 import saferetry
-from saferetry._cli.options import load_app
+from saferetry._tools.cli.options import load_app
 from saferetry.errors import TransactionUsageError
 from tests.support.clock import shorten_backoff
 from tests.support.driving import done
@@ -169,7 +169,7 @@ def test_worker_starts_during_a_dns_outage(shop, name, api, monkeypatch):
     async def handle(message):
         await done(app.client[shop.db.name].effects.insert_one({"value": "good"}))
 
-    monkeypatch.setattr("saferetry._cli.options._resolve", lambda _reference: app)
+    monkeypatch.setattr("saferetry._tools.cli.options._resolve", lambda _reference: app)
     shop.produce(["good"])
     with name.failing(times=6):
         load_app("service:app", name.uri)

@@ -2,7 +2,13 @@
 
 import pytest
 
-from saferetry._transaction.state import AbortReason, AttemptAborted, Lifecycle, State, Trigger
+from saferetry._engine.transaction.state import (
+    AbortReason,
+    AttemptAborted,
+    Lifecycle,
+    State,
+    Trigger,
+)
 
 EXPECTED = """
 state       doom        interrupt   commit      finish     abort

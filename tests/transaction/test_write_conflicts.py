@@ -14,7 +14,7 @@ from tests.support.service import Service
 @pytest.fixture(autouse=True)
 def long_contention_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a short retry budget from limiting the whole test, which a busy machine slows down."""
-    monkeypatch.setattr("saferetry._transaction.budget._MAX_EXTENSION", 1_000)
+    monkeypatch.setattr("saferetry._engine.transaction.budget._MAX_EXTENSION", 1_000)
 
 
 async def increment_total(service: Service) -> None:

@@ -8,7 +8,7 @@ from enum import StrEnum
 
 import pytest
 
-from saferetry._identity.details import ArgumentDetails
+from saferetry._handlers.identity.details import ArgumentDetails
 from saferetry.errors import ConfigurationError
 from tests.support.driving import done
 from tests.support.service import sync_only

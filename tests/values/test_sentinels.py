@@ -8,7 +8,7 @@ from pydantic import BaseModel
 from pydantic_core import MISSING
 from typing_extensions import sentinel
 
-from saferetry._outbox.messages import new_message
+from saferetry._worker.outbox.messages import new_message
 from saferetry.errors import ConfigurationError, StoredValueError
 from tests.support.driving import done
 from tests.values.storing import read_back, stored

@@ -14,7 +14,7 @@ from uuid import UUID
 import wrapt
 from bson import ObjectId
 
-from saferetry._driver.types import Document
+from saferetry._client.driver.types import Document
 
 # Not a datetime, which mongomock rounds in a stored `_id`, but not in its key.
 _PLAIN_TYPES = (str, int, ObjectId, UUID)

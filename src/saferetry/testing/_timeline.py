@@ -16,8 +16,8 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from saferetry._base import clock
-from saferetry._driver.types import Document
-from saferetry._outbox.store import function_in, simulated_time
+from saferetry._client.driver.types import Document
+from saferetry._worker.outbox.store import function_in, simulated_time
 from saferetry.errors import ConfigurationError
 
 # How many calls may follow one another without any time passing.

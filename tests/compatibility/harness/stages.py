@@ -78,7 +78,7 @@ def run_commands(release, uri, kafka):
     for commands_of_stage in release.hooks("commands"):
         commands |= commands_of_stage(uri, kafka)
     # The reports must not depend on how long ago the documents were stored.
-    with mock.patch("saferetry._health.problems._OVERDUE", math.inf):
+    with mock.patch("saferetry._worker.health.problems._OVERDUE", math.inf):
         return [{"name": name, **reports_0_4.run(arguments)} for name, arguments in commands.items()]
 
 

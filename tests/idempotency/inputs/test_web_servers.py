@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.lab.ports import reserve_port
 from tests.support import eventually
 from tests.support.http_options import HTTP_OPTIONS
 from tests.support.process import exit_with_parent

@@ -11,4 +11,4 @@ __all__ = ["api", "service", "short_heartbeats"]
 @pytest.fixture
 def redeploy(monkeypatch):
     """Frees the handlers' names, as a restart does, so that a test can define edited handlers."""
-    return lambda: monkeypatch.setattr("saferetry._identity.names._owners", {})
+    return lambda: monkeypatch.setattr("saferetry._handlers.identity.names._owners", {})

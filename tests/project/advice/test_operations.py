@@ -106,7 +106,7 @@ async def test_the_handler_waits_for_its_task(service, caplog):
 
 
 async def test_an_upsert_replaces_a_caught_duplicate_key(service, caplog, monkeypatch):
-    monkeypatch.setattr("saferetry._transaction.replay.log._WARN_AT_REJECTIONS", 2)
+    monkeypatch.setattr("saferetry._engine.transaction.replay.log._WARN_AT_REJECTIONS", 2)
 
     @service.once()
     async def catch(key):

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from saferetry._poll_budget.share import current_poll
+from saferetry._client.poll_budget.share import current_poll
 from tests.support.driving import api, short_heartbeats
 from tests.support.service import service
 from tests.support.store import store

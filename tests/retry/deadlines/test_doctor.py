@@ -2,7 +2,7 @@
 
 import pytest
 
-from saferetry._cli.doctor import examine
+from saferetry._tools.cli.doctor import examine
 
 
 @pytest.mark.parametrize(

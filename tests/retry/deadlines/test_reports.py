@@ -15,7 +15,7 @@ RETRYABLE = {"errorCode": 9001, "errorLabels": ["RetryableWriteError"]}
 
 @pytest.fixture(autouse=True)
 def warn_at_once(monkeypatch):
-    monkeypatch.setattr("saferetry._retry.retry_log._WARN_AFTER", 0)
+    monkeypatch.setattr("saferetry._client.retry.retry_log._WARN_AFTER", 0)
 
 
 def warnings_in(caplog) -> list[str]:
@@ -86,7 +86,7 @@ async def test_warning_comes_during_server_selection(service, caplog, monkeypatc
 
 @pytest.mark.deadline_may_pass_first
 async def test_server_selection_still_ends_with_its_configured_timeout(service, monkeypatch):
-    monkeypatch.setattr("saferetry._driver.hooks._SLICE", 0.1)
+    monkeypatch.setattr("saferetry._client.driver.hooks._SLICE", 0.1)
     service.proxy.arm(mode="silent")
     service.connect(serverSelectionTimeoutMS=1_000)
     with pytest.raises(ServerSelectionTimeoutError, match=r"Timeout: 1\.0s"):
@@ -105,7 +105,7 @@ async def test_selection_that_fails_at_once_is_not_repeated(service, monkeypatch
     service.proxy.arm(mode="silent")
     monkeypatch.setenv("SAFERETRY_RETRY_MS", "0")
     service.connect(serverSelectionTimeoutMS=5_000)
-    monkeypatch.setattr("saferetry._driver.hooks._SLICE", 2)
+    monkeypatch.setattr("saferetry._client.driver.hooks._SLICE", 2)
     monkeypatch.setattr(service.client._topology, "select_server", refuse)
     with pytest.raises(ServerSelectionTimeoutError, match="no primary"):
         await service.insert("k")

@@ -15,7 +15,7 @@ from pymongo.errors import AutoReconnect
 
 from saferetry import MongoClient, Settings
 from saferetry._base.deadline import active_deadline, give_up_reserve, time_left
-from saferetry._poll_budget.call_deadline import deadline_for
+from saferetry._client.poll_budget.call_deadline import deadline_for
 from saferetry.kafka import PollBudget
 from tests.support.driving import done
 from tests.support.handlers import HandlerError

@@ -7,7 +7,7 @@ from pymongo import InsertOne, UpdateOne
 from pymongo.errors import PyMongoError
 
 from saferetry._base import clock
-from saferetry._poll_budget.call_deadline import deadline_for
+from saferetry._client.poll_budget.call_deadline import deadline_for
 from saferetry.kafka import Budget, PollBudget
 from tests.retry.deadlines.outages import expires, outage, recover
 from tests.support import PATIENCE, fail_command

@@ -15,9 +15,9 @@ from bson import ObjectId
 from bson.codec_options import DEFAULT_CODEC_OPTIONS
 from pymongo.database import Database
 
-from saferetry._driver.bulk import WriteOperation
-from saferetry._driver.resend import UnsafeResendError
-from saferetry._retry.resend.no_ops import OrderedCommand
+from saferetry._client.driver.bulk import WriteOperation
+from saferetry._client.driver.resend import UnsafeResendError
+from saferetry._client.retry.resend.no_ops import OrderedCommand
 from tests.retry.model.programs import Program, draw_program
 from tests.retry.model.server import Count, Evaluate, key_of, run_cases
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass
 
-from saferetry._driver.bulk import Namespace, WriteOperation
+from saferetry._client.driver.bulk import Namespace, WriteOperation
 
 NAMESPACE = Namespace("model", "c")
 KEYS_PER_PROGRAM = 2

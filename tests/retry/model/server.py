@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from pymongo.database import Database
 
-from saferetry._driver.bulk import WriteOperation
+from saferetry._client.driver.bulk import WriteOperation
 from tests.retry.model.programs import KEYS_PER_PROGRAM
 
 COLLECTIONS = ("expected", "actual")

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from saferetry._retry.resend import no_ops
+from saferetry._client.retry.resend import no_ops
 from tests.retry.model.calls import COVERED, LIMITS, Fault, Topology, run_model
 
 pytestmark = pytest.mark.slow  # makes hundreds of calls

@@ -22,7 +22,7 @@ import pymongo
 from gridfs import GridFSBucket
 from pymongo.errors import PyMongoError
 
-from saferetry._lab.mongod import Mongod
+from saferetry._tools.lab.mongod import Mongod
 from tests.suites.campaign import cold_starts
 from tests.suites.campaign.deployments import (
     Deployment,

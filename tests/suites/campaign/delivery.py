@@ -16,7 +16,7 @@ from typing import Any
 
 from pymongo.monitoring import CommandListener
 
-from saferetry._transaction.queues import QUEUES
+from saferetry._engine.transaction.queues import QUEUES
 from tests.suites.campaign.jobs import Event, Job, WorkerLog
 from tests.suites.campaign.plans import Plan
 

@@ -20,8 +20,8 @@ from pymongo import common
 from pymongo.errors import AutoReconnect, DuplicateKeyError
 
 from saferetry import App, MongoClient
-from saferetry._lab.mongod import Mongod
-from saferetry._transaction import queues
+from saferetry._engine.transaction import queues
+from saferetry._tools.lab.mongod import Mongod
 from saferetry.errors import RetryRefusedError
 
 _SAMPLES = 12

@@ -9,7 +9,7 @@ import sys
 
 from pymongo import monitoring
 
-from saferetry._cli.main import main
+from saferetry._tools.cli.main import main
 
 
 class _Killer(monitoring.CommandListener):

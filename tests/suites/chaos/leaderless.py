@@ -17,8 +17,8 @@ from unittest.mock import patch
 
 from pymongo import MongoClient
 
-from saferetry._lab.mongod import Mongod
-from saferetry._outbox.relay.producer import TransactionalProducer
+from saferetry._tools.lab.mongod import Mongod
+from saferetry._worker.outbox.relay.producer import TransactionalProducer
 from tests.outbox.publisher import TIMEOUT, Publisher
 from tests.suites.chaos.forwarding import OutputDamage, compare
 from tests.support import eventually, random_name
@@ -139,7 +139,7 @@ def main() -> int:
         stack.enter_context(
             patch.multiple(TransactionalProducer, send=noting_send, _commit=scripted_commit)
         )
-        stack.enter_context(patch("saferetry._outbox.relay.loop._ACTIVE_POLL_INTERVAL", 0.5))
+        stack.enter_context(patch("saferetry._worker.outbox.relay.loop._ACTIVE_POLL_INTERVAL", 0.5))
         for sequel in itertools.islice(itertools.cycle(_SEQUELS), args.relays):
             shop = Shop(kafka, mongod.uri, admin, random_name("leaderless"))
             stack.callback(shop.close)

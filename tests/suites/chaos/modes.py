@@ -6,7 +6,7 @@ import uuid
 from pathlib import Path
 from typing import Any
 
-from saferetry._driver.binding import current_transaction
+from saferetry._client.driver.binding import current_transaction
 
 BUFFERED = "buffered"
 MODES: dict[str, dict[str, Any]] = {

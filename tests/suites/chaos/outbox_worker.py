@@ -19,7 +19,7 @@ from confluent_kafka import Producer
 
 import saferetry
 from saferetry import App
-from saferetry._runtime.signals import print_stacks_on_signal
+from saferetry._worker.runtime.signals import print_stacks_on_signal
 from tests.consumer.worker import Job, keep_reporting
 from tests.suites.chaos.modes import MODES, write_unread, writes_without_reading
 from tests.suites.chaos.outbox_calls import add_webhooks
@@ -104,7 +104,7 @@ def forward(job: Job) -> None:
                 raise RollbackError
 
     keep_reporting(app, job.assignment)
-    with patch("saferetry._kafka.clients.Producer", trapped_producer(member)):
+    with patch("saferetry._worker.kafka.clients.Producer", trapped_producer(member)):
         app.run(job.kafka)
 
 

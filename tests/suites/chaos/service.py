@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from saferetry import App
-from saferetry._driver.binding import current_transaction
+from saferetry._client.driver.binding import current_transaction
 from tests.consumer.worker import keep_reporting, write_effects
 from tests.suites.chaos.events import Event, Stream
 from tests.suites.chaos.modes import MODES, write_unread, writes_without_reading

@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 import pymongo
 import pytest
 
-from saferetry._lab.mongod import Mongod
+from saferetry._tools.lab.mongod import Mongod
 from tests.suites.driver_suite.plugin import OUTCOMES_VARIABLE, SWAP_VARIABLE
 
 REPOSITORY = Path(__file__).parents[3]

@@ -55,7 +55,7 @@ def _refuse_other_servers(event: str, arguments: tuple[object, ...]) -> None:
 def _install_patches() -> None:
     """Call a handler, as an application would have done before it uses its ODM elsewhere."""
     import saferetry  # noqa: PLC0415 - the baseline must run without these imports
-    from saferetry._driver.held_writes import install_holding  # noqa: PLC0415
+    from saferetry._client.driver.held_writes import install_holding  # noqa: PLC0415
 
     models = [
         importlib.import_module("beanie").Document,

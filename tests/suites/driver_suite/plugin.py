@@ -60,7 +60,7 @@ def pytest_collection_finish() -> None:
 def pytest_runtest_setup() -> None:
     """Forget the last test's failed writes, or an equal write of this one would be refused."""
     if SWAP_VARIABLE in os.environ:
-        from saferetry._retry.guard import multi_write  # noqa: PLC0415 - as above
+        from saferetry._client.retry.guard import multi_write  # noqa: PLC0415 - as above
 
         multi_write._failures.clear()
 

@@ -12,7 +12,7 @@ import confluent_kafka  # noqa: E402
 import gevent  # noqa: E402
 
 from saferetry import App, MongoClient  # noqa: E402
-from saferetry._kafka import clients  # noqa: E402
+from saferetry._worker.kafka import clients  # noqa: E402
 from saferetry.errors import ConfigurationError  # noqa: E402
 
 native_thread = monkey.get_original("_thread", "get_ident")

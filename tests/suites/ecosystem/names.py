@@ -15,7 +15,14 @@ BUSINESS_WORDS = (
     *("session", "size", "source", "state", "status", "target", "timeout", "total", "type", "user"),
 )
 # These handle a user's arguments and models.
-_SOURCES = ("app.py", "_base", "_idempotency", "_identity", "_outbox/calls", "_values")
+_SOURCES = (
+    "app.py",
+    "_base",
+    "_handlers/idempotency",
+    "_handlers/identity",
+    "_worker/outbox/calls",
+    "_values",
+)
 _PROBES = {"getattr", "hasattr", "getattr_static", "attribute_of", "has_key", "attrgetter", "get"}
 _USERS_OBJECTS = {"argument", "document", "instance", "message", "model", "value"}
 

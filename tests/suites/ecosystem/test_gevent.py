@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.lab.ports import reserve_port
 from tests.support.topic_reader import read_to_end
 
 pytestmark = pytest.mark.slow  # starts many processes

@@ -11,7 +11,7 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.lab.ports import reserve_port
 from tests.support import eventually
 from tests.support.http_options import HTTP_OPTIONS
 from tests.support.manual import BLOCK, ROOT

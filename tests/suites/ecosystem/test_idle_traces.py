@@ -16,8 +16,8 @@ __all__ = ["gauge", "shop", "spans"]
 
 @both_apis
 def test_a_worker_starts_no_traces_once_its_work_is_done(shop, spans, gauge, monkeypatch, api_name):
-    monkeypatch.setattr("saferetry._consumer.processing.partition._IDLE_CHECK_INTERVAL", 0.1)
-    monkeypatch.setattr("saferetry._consumer.offsets.presence._INTERVAL", 0.1)
+    monkeypatch.setattr("saferetry._worker.consumer.processing.partition._IDLE_CHECK_INTERVAL", 0.1)
+    monkeypatch.setattr("saferetry._worker.consumer.offsets.presence._INTERVAL", 0.1)
     api, log = Api(api_name), CommandLog()
     client = AsyncMongoClient if api.is_async else MongoClient
     app = shop.app(client=partial(client, event_listeners=[log]))

@@ -12,7 +12,7 @@ import pydantic
 import pytest
 from pymongo.errors import AutoReconnect
 
-from saferetry._transaction.commit import TransactionCommitter
+from saferetry._engine.transaction.commit import TransactionCommitter
 from saferetry.errors import SafeRetryError
 from saferetry.testing import feed_async
 from tests.support.driving import api, done

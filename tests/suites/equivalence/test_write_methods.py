@@ -97,7 +97,7 @@ def stored(database: Any) -> list[str]:
 @pytest.mark.parametrize("is_decorated", [False, True], ids=["import only", "decorated"])
 def test_document_writes_match_plain_pymongo(service, for_all, is_decorated, losses, monkeypatch):
     # An example may repeat a failed multi-document write of an earlier one, which is refused.
-    monkeypatch.setattr("saferetry._retry.guard.multi_write.REFUSAL_WINDOW", 0)
+    monkeypatch.setattr("saferetry._client.retry.guard.multi_write.REFUSAL_WINDOW", 0)
     hits = []
 
     async def check(example: tuple[list[Call], set[str]]) -> None:

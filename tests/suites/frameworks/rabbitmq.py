@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.lab.ports import reserve_port
 from tests.suites.frameworks.proof import ENVIRONMENTS, TIMEOUT
 from tests.support.process import Process
 

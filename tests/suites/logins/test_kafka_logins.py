@@ -8,9 +8,9 @@ from confluent_kafka import KafkaError
 
 from saferetry import App, MongoClient
 from saferetry._base import clock
-from saferetry._kafka.config import KafkaConfig
-from saferetry._kafka.logins import KafkaLogins
-from saferetry._outbox.relay.producer import check_settings
+from saferetry._worker.kafka.config import KafkaConfig
+from saferetry._worker.kafka.logins import KafkaLogins
+from saferetry._worker.outbox.relay.producer import check_settings
 from tests.cli.project import NO_KAFKA, NO_MONGODB
 from tests.support import eventually
 

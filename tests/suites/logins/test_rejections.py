@@ -15,7 +15,7 @@ from saferetry import App, AsyncMongoClient, MongoClient
 from saferetry._base.logins import add_failure
 from saferetry._base.steps import Steps
 from saferetry._error_details import format_for_log
-from saferetry._runtime.blocking import step_runner_for
+from saferetry._worker.runtime.blocking import step_runner_for
 from saferetry.errors import AutoReconnect, OperationFailure, SafeRetryError
 from tests.support import eventually, fail_command
 from tests.support.clock import shorten_backoff
@@ -26,13 +26,13 @@ pytestmark = [
     pytest.mark.slow,  # starts and stops many consumers
 ]
 
-PATIENCE = "saferetry._runtime.login_watch._PATIENCE"
+PATIENCE = "saferetry._worker.runtime.login_watch._PATIENCE"
 WRITES = ["insert", "update", "findAndModify"]
 
 
 @pytest.fixture(autouse=True)
 def quick_retries(monkeypatch):
-    monkeypatch.setattr("saferetry._retry.loop._AUTHENTICATION_GRACE", 0.05)
+    monkeypatch.setattr("saferetry._client.retry.loop._AUTHENTICATION_GRACE", 0.05)
     monkeypatch.setattr(PATIENCE, math.inf)
     shorten_backoff(monkeypatch, 0.1, "RELAY", "CALL_QUEUE", "PARTITION", "STARTUP")
 
@@ -99,7 +99,7 @@ def closing(client) -> Steps[None]:
 def test_a_rotated_password_ends_the_worker_and_its_restart_loses_nothing(
     secured, database, shop, client, monkeypatch, caplog
 ):
-    monkeypatch.setattr("saferetry._consumer.polling.consumer._ELECTION_GRACE", 0)
+    monkeypatch.setattr("saferetry._worker.consumer.polling.consumer._ELECTION_GRACE", 0)
     old_uri = secured.create_user(database)
     app = consumer(shop, old_uri, client)
     shop.produce("a")

@@ -8,7 +8,7 @@ import pytest
 
 from saferetry import App, AsyncMongoClient, MongoClient
 from saferetry._base.tracebacks import chain_of
-from saferetry._cli.options import find_kafka_config
+from saferetry._tools.cli.options import find_kafka_config
 from saferetry.errors import ConfigurationError, InvalidURI
 from tests.cli.project import NO_KAFKA, NO_MONGODB
 

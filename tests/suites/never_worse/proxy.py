@@ -12,8 +12,8 @@ from collections import defaultdict
 
 import bson
 
-from saferetry._lab import proxy as demo
-from saferetry._lab.frames import Frame, read_frame
+from saferetry._tools.lab import proxy as demo
+from saferetry._tools.lab.frames import Frame, read_frame
 from tests.suites.never_worse.faults import Effect, Send
 from tests.suites.never_worse.operations import COLLECTION
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from pymongo import ReturnDocument, WriteConcern
 
-from saferetry._transaction.queues import QUEUES
+from saferetry._engine.transaction.queues import QUEUES
 from tests.suites.rollback.site import LAGGING, on_replica_set, through_mongos
 from tests.support import eventually
 from tests.support.driving import done

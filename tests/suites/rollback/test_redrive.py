@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from saferetry._consumer.admin.redrive import LetterFilter
+from saferetry._worker.consumer.admin.redrive import LetterFilter
 from tests.consumer.dead_letters import open_queue
 from tests.suites.rollback.site import LAGGING, on_replica_set
 from tests.support.handlers import HandlerError

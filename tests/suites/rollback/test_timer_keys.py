@@ -3,9 +3,9 @@
 import pytest
 
 from saferetry._base.steps import run, run_async
-from saferetry._outbox.calls.queue import CallQueue
-from saferetry._outbox.slots import SLOT_INDEX
-from saferetry._registry import registry_of
+from saferetry._worker.outbox.calls.queue import CallQueue
+from saferetry._worker.outbox.slots import SLOT_INDEX
+from saferetry._worker.registry import registry_of
 from tests.suites.rollback.site import with_lagging_outbox
 from tests.support.driving import done
 

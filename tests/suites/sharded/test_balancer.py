@@ -13,7 +13,7 @@ from bson import MaxKey, MinKey
 from pymongo.server_api import ServerApi
 
 from saferetry import App
-from saferetry._cli.doctor import examine
+from saferetry._tools.cli.doctor import examine
 from saferetry.errors import ConfigurationError
 from tests.support import PATIENCE, eventually, random_name
 from tests.support.broker import Broker
@@ -59,7 +59,9 @@ def handle(service):
 @pytest.fixture
 def without_cluster_catalog(monkeypatch):
     """Treat the server as one of 8.0.0 to 8.0.9, which lack `$listClusterCatalog`."""
-    monkeypatch.setattr("saferetry._idempotency.balancer._FIRST_WITH_CLUSTER_CATALOG", (9,))
+    monkeypatch.setattr(
+        "saferetry._handlers.idempotency.balancer._FIRST_WITH_CLUSTER_CATALOG", (9,)
+    )
 
 
 def let_read_config(admin, login):
@@ -352,7 +354,7 @@ async def test_a_user_needs_no_list_of_collections_that_the_check_would_not_use(
 def test_the_doctor_asks_for_the_action_that_the_check_needs(
     cluster, admin, login, database_name, is_unsafe, monkeypatch
 ):
-    monkeypatch.setattr("saferetry._cli.doctor._TIMEOUT_SECONDS", PATIENCE)
+    monkeypatch.setattr("saferetry._tools.cli.doctor._TIMEOUT_SECONDS", PATIENCE)
     uri = cluster.uri(database_name, router=0)  # the other mongos would see the grant later
     uri = uri.replace("//", "//{username}:{password}@".format(**login))
 

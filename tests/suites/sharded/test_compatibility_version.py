@@ -7,7 +7,7 @@ versions. The cluster, its logins and the change of its compatibility version ar
 import pytest
 
 from saferetry import App, AsyncMongoClient, MongoClient
-from saferetry._cli.doctor import examine
+from saferetry._tools.cli.doctor import examine
 from saferetry.errors import ConfigurationError
 from tests.support import PATIENCE, random_name
 from tests.support.driving import done
@@ -55,9 +55,11 @@ def upgraded_cluster():
 
 @pytest.fixture
 def upgrade(upgraded_cluster, monkeypatch):
-    monkeypatch.setattr("saferetry._idempotency.balancer._FIRST_UNSAFE_SERIES", (5, 0))
-    monkeypatch.setattr("saferetry._idempotency.balancer._CURED_SERIES", upgraded_cluster.series)
-    monkeypatch.setattr("saferetry._cli.doctor._TIMEOUT_SECONDS", PATIENCE)
+    monkeypatch.setattr("saferetry._handlers.idempotency.balancer._FIRST_UNSAFE_SERIES", (5, 0))
+    monkeypatch.setattr(
+        "saferetry._handlers.idempotency.balancer._CURED_SERIES", upgraded_cluster.series
+    )
+    monkeypatch.setattr("saferetry._tools.cli.doctor._TIMEOUT_SECONDS", PATIENCE)
     upgraded_cluster.set_version(upgraded_cluster.former)
     return upgraded_cluster
 

@@ -8,7 +8,11 @@ from pathlib import Path
 import pytest
 
 from saferetry._base.steps import run
-from saferetry._consumer.offsets.store import OffsetMovedError, OffsetStore, offsets_collection
+from saferetry._worker.consumer.offsets.store import (
+    OffsetMovedError,
+    OffsetStore,
+    offsets_collection,
+)
 from tests.consumer.keyed import Ledger, each_mode, payment
 from tests.support.driving import done
 from tests.support.service import sync_only

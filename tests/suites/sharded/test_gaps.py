@@ -7,10 +7,10 @@ from bson.codec_options import DEFAULT_CODEC_OPTIONS
 from pymongo import DeleteOne, ReplaceOne, UpdateOne
 from pymongo.errors import AutoReconnect
 
-from saferetry._driver.bulk import Namespace, WriteOperation
-from saferetry._retry.resend import no_ops
-from saferetry._retry.resend.document_keys import chains_by_key, keys_of
-from saferetry._retry.resend.gaps import History, UnsettledGapError, plan_for_pieces
+from saferetry._client.driver.bulk import Namespace, WriteOperation
+from saferetry._client.retry.resend import no_ops
+from saferetry._client.retry.resend.document_keys import chains_by_key, keys_of
+from saferetry._client.retry.resend.gaps import History, UnsettledGapError, plan_for_pieces
 from tests.support.driving import done
 from tests.support.store import short_backoff
 

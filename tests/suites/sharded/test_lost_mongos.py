@@ -6,7 +6,7 @@ from contextvars import Context
 import pytest
 
 from saferetry._base.error_codes import Code
-from saferetry._driver.topology import mongos_addresses
+from saferetry._client.driver.topology import mongos_addresses
 from tests.support import PATIENCE, eventually, fail_command
 from tests.support.clock import shorten_backoff
 from tests.support.driving import done
@@ -79,7 +79,7 @@ async def test_transaction_is_replayed_through_the_other_mongos(service, proxy, 
 async def test_failed_handler_is_killed_through_the_other_mongos(
     service, proxy, left_open, monkeypatch
 ):
-    monkeypatch.setattr("saferetry._transaction.cleanup.kill_later", lambda *_: None)
+    monkeypatch.setattr("saferetry._engine.transaction.cleanup.kill_later", lambda *_: None)
     first, second = proxy(router=0), proxy(router=1)
     await connect(service, [first.port, second.port])
 
@@ -97,8 +97,8 @@ async def test_failed_handler_is_killed_through_the_other_mongos(
 
 @pytest.mark.parametrize("contact", ["operation", "close"])
 async def test_transaction_is_killed_at_the_next_contact(service, left_open, monkeypatch, contact):
-    monkeypatch.setattr("saferetry._transaction.cleanup._RELEASE_TIMEOUT", 0.3)
-    monkeypatch.setattr("saferetry._retry.unreleased._TIMEOUT", PATIENCE)
+    monkeypatch.setattr("saferetry._engine.transaction.cleanup._RELEASE_TIMEOUT", 0.3)
+    monkeypatch.setattr("saferetry._client.retry.unreleased._TIMEOUT", PATIENCE)
     shorten_backoff(monkeypatch, 0, "LATE_RELEASE")
 
     @service.once()

@@ -3,7 +3,7 @@
 import pytest
 from pymongo import DeleteOne, InsertOne, UpdateOne
 
-from saferetry._driver.operation import WRITE_COMMANDS
+from saferetry._client.driver.operation import WRITE_COMMANDS
 from saferetry.kafka import Budget
 from tests.support.driving import done
 from tests.support.store import short_backoff

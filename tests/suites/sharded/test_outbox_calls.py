@@ -1,6 +1,6 @@
 """The outbox is created on first use, also by a transaction that writes to another shard."""
 
-from saferetry._cli.doctor import _check_outbox_shards
+from saferetry._tools.cli.doctor import _check_outbox_shards
 from saferetry.testing import drain
 from tests.outbox.running import running
 from tests.support.driving import done

@@ -7,7 +7,7 @@ from bson import Int64
 from pymongo import MongoClient
 
 from saferetry._base.steps import run
-from saferetry._retry.reaper import TransactionTag, reap_abandoned
+from saferetry._client.retry.reaper import TransactionTag, reap_abandoned
 from tests.support import eventually, random_name
 from tests.support.service import sync_only
 
@@ -17,7 +17,7 @@ from tests.support.service import sync_only
 async def test_only_an_open_transaction_is_killed_and_only_once(
     service, cluster, login, monkeypatch, ending
 ):
-    monkeypatch.setattr("saferetry._retry.reaper._REAP_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._client.retry.reaper._REAP_INTERVAL", 0)
     service.plain_db.create_collection("c")
     transaction = {"txnNumber": Int64(1), "autocommit": False}
     tag = {"level": "local", "afterClusterTime": TransactionTag.for_call("app", "0" * 32).encode()}
@@ -41,7 +41,7 @@ async def test_only_an_open_transaction_is_killed_and_only_once(
 @pytest.mark.usefixtures("as_separate_processes")
 @pytest.mark.parametrize("is_busy", [True, False], ids=["busy", "stalled"])
 async def test_only_a_handler_that_keeps_sending_is_spared(service, monkeypatch, is_busy):
-    monkeypatch.setattr("saferetry._retry.reaper._MAX_IDLE", 2.0)
+    monkeypatch.setattr("saferetry._client.retry.reaper._MAX_IDLE", 2.0)
     tag = TransactionTag.for_call(service.app.name, "0" * 32)
     service.plain_db.create_collection("c")
 
@@ -59,7 +59,7 @@ async def test_only_a_handler_that_keeps_sending_is_spared(service, monkeypatch,
 
 @sync_only
 async def test_reaping_just_after_a_commit_spares_plain_writes(service, monkeypatch):
-    monkeypatch.setattr("saferetry._retry.reaper._REAP_INTERVAL", 0)
+    monkeypatch.setattr("saferetry._client.retry.reaper._REAP_INTERVAL", 0)
 
     @service.once()
     async def handle(key):

@@ -5,9 +5,9 @@ from concurrent.futures import ThreadPoolExecutor
 import saferetry
 from saferetry import App
 from saferetry._base.steps import run
-from saferetry._outbox.relay.lease import Lease
-from saferetry._outbox.relay.pending import PendingMessages
-from saferetry._outbox.store import OutboxStore
+from saferetry._worker.outbox.relay.lease import Lease
+from saferetry._worker.outbox.relay.pending import PendingMessages
+from saferetry._worker.outbox.store import OutboxStore
 from tests.support import eventually, failpoint
 
 DELAYED_COMMIT = {

@@ -6,7 +6,7 @@ import pytest
 from pymongo import UpdateOne
 from pymongo.errors import AutoReconnect
 
-from saferetry._retry.resend.document_keys import flattened
+from saferetry._client.retry.resend.document_keys import flattened
 from tests.support import Fault, fail_command, random_name
 from tests.support.driving import done
 from tests.support.service import sync_only

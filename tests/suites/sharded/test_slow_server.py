@@ -16,7 +16,7 @@ import pytest
 from pymongo.errors import PyMongoError
 
 from saferetry import Settings
-from saferetry._driver.operation import WRITE_COMMANDS
+from saferetry._client.driver.operation import WRITE_COMMANDS
 from tests.suites.sharded.cells import (
     CHANGE,
     WRITES,

@@ -23,7 +23,7 @@ from pymongo import DeleteOne, ReplaceOne
 from pymongo.errors import PyMongoError
 
 from saferetry import Settings
-from saferetry._driver.operation import WRITE_COMMANDS
+from saferetry._client.driver.operation import WRITE_COMMANDS
 from saferetry.errors import RetryRefusedError
 from tests.suites.sharded.cells import (
     ASSIGNMENT,

@@ -7,7 +7,7 @@ import pymongo
 import pytest
 from pymongo.errors import DuplicateKeyError
 
-from saferetry._transaction.queues import QUEUES
+from saferetry._engine.transaction.queues import QUEUES
 from saferetry.errors import TransactionUsageError
 from tests.support import PATIENCE
 from tests.support.driving import done
@@ -139,7 +139,7 @@ async def test_snapshot_read_concern_gives_one_view_of_all_shards(service, stock
 async def test_one_connection_is_enough_behind_a_load_balancer(
     service, stock, load_balanced_uri, monkeypatch
 ):
-    monkeypatch.setattr("saferetry._transaction.transaction._SLOW_STATEMENT", 0)
+    monkeypatch.setattr("saferetry._engine.transaction.transaction._SLOW_STATEMENT", 0)
     reconnect(service, load_balanced_uri.replace("/?", f"/{service.plain_db.name}?"), maxPoolSize=1)
 
     @service.once()

@@ -17,7 +17,7 @@ from bson import Int64
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.lab.ports import reserve_port
 from tests.suites.campaign.rollbacks.plans import COLLECTIONS
 from tests.suites.campaign.rollbacks.relay import running_relay
 from tests.support.rollback import RollbackSet

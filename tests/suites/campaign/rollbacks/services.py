@@ -13,9 +13,9 @@ import pymongo
 from pymongo.errors import DuplicateKeyError, PyMongoError
 
 import saferetry
-from saferetry._consumer.admin.redrive import DeadLetterQueue, LetterFilter
-from saferetry._consumer.admin.redriver import Entry
-from saferetry._registry import registry_of
+from saferetry._worker.consumer.admin.redrive import DeadLetterQueue, LetterFilter
+from saferetry._worker.consumer.admin.redriver import Entry
+from saferetry._worker.registry import registry_of
 from saferetry.errors import SafeRetryError
 from tests.suites.campaign.awaiting import LoopThread, resolve, run_sync
 from tests.suites.campaign.rollbacks.deployments import DATABASE, Deployment

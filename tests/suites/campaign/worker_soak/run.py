@@ -17,7 +17,7 @@ from confluent_kafka import Consumer, Producer
 from confluent_kafka.cimpl import NewTopic
 from pymongo import MongoClient
 
-from saferetry._lab.ports import reserve_port
+from saferetry._tools.lab.ports import reserve_port
 from tests.suites.campaign.worker_soak import timers, usage
 from tests.suites.campaign.worker_soak.growth import Sample
 from tests.suites.campaign.worker_soak.service import (

@@ -8,8 +8,8 @@ from collections import Counter
 from functools import wraps
 from typing import NamedTuple
 
-from saferetry._consumer.polling import consumer
-from saferetry._health.gauges import Sampler
+from saferetry._worker.consumer.polling import consumer
+from saferetry._worker.health.gauges import Sampler
 
 
 class Kind(NamedTuple):
@@ -19,14 +19,14 @@ class Kind(NamedTuple):
     per_second: float
 
 
-_CONSUMER = "saferetry._consumer"
-_RELAY = "saferetry._outbox.relay"
-_CALLS = "saferetry._outbox.calls"
-_GAUGES = "saferetry._health.gauges"
+_CONSUMER = "saferetry._worker.consumer"
+_RELAY = "saferetry._worker.outbox.relay"
+_CALLS = "saferetry._worker.outbox.calls"
+_GAUGES = "saferetry._worker.health.gauges"
 
 KINDS = {
     # The timers determine these rates.
-    "topic descriptions": Kind("saferetry._kafka.cluster:Cluster.describe", 4),
+    "topic descriptions": Kind("saferetry._worker.kafka.cluster:Cluster.describe", 4),
     "consumer polls": Kind(f"{_CONSUMER}.polling.consumer:poll_many", 20),
     "offset commits": Kind(f"{_CONSUMER}.polling.commits:OffsetCommitter.on_commit", 1),
     "statistics": Kind(f"{_CONSUMER}.polling.membership:Membership._on_statistics", 1),
@@ -35,12 +35,12 @@ KINDS = {
     "polls for calls": Kind(f"{_CALLS}.workers:CallWorkers._claim", 10),
     "backlog samples": Kind(f"{_GAUGES}:Sampler._sample_backlog", 1 / 15),
     "state samples": Kind(f"{_GAUGES}:Sampler._sample_state", 1 / 30),
-    "log start lookups": Kind("saferetry._kafka.cluster:log_starts", 1 / 30),
+    "log start lookups": Kind("saferetry._worker.kafka.cluster:log_starts", 1 / 30),
     "MongoDB heartbeats": Kind("pymongo.synchronous.monitor:Monitor._check_once", 1 / 10),
     # These are assumptions about a busy service.
-    "probes and scrapes": Kind("saferetry._cli.endpoints:_Request.do_GET", 1 / 3),
+    "probes and scrapes": Kind("saferetry._tools.cli.endpoints:_Request.do_GET", 1 / 3),
     "messages": Kind(f"{_CONSUMER}.processing.buffer:size_of", 10),
-    "transactions": Kind("saferetry._transaction.transaction:ServerTransaction.commit", 4),
+    "transactions": Kind("saferetry._engine.transaction.transaction:ServerTransaction.commit", 4),
     "relay transactions": Kind(f"{_RELAY}.producer:TransactionalProducer.send", 1),
     "after-commit calls": Kind(f"{_CALLS}.workers:CallWorkers._serve", 1),
     "dead letters": Kind(f"{_CONSUMER}.processing.dead_letters:DeadLetterProducer.send", 1 / 60),
