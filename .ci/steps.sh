@@ -72,8 +72,8 @@ with_history() {
 
 # test_client [VARIABLE=VALUE...] runs the tests that depend most on the driver's version.
 test_client() {
-  make pytest WORKERS=2 "$@" PYTEST_ARGS="tests/test_client.py tests/driver tests/retry/test_lost_replies.py \
-tests/retry/test_explicit_sessions.py tests/transaction/test_replay.py tests/rerun/test_rerunner.py"
+  make pytest WORKERS=2 "$@" PYTEST_ARGS="tests/client/test_client.py tests/client/driver tests/client/retry/test_lost_replies.py \
+tests/client/retry/test_explicit_sessions.py tests/engine/transaction/test_replay.py tests/tools/rerun_plugin/test_rerunner.py"
 }
 
 # test_rolling_deploy [VARIABLE=VALUE...] runs the last release beside this one, and a downgrade.

@@ -27,7 +27,7 @@ DEFAULT_WORKERS = 6
 
 _LEFT_OUT = (
     "Left out: the slow, extended and real-time tests, most async twins, and the suites.",
-    "To include them, name a file or folder, as in `pytest tests/retry`.",
+    "To include them, name a file or folder, as in `pytest tests/client/retry`.",
     "CONTRIBUTING.md has the commands for the long suites, Apache Kafka and the last release.",
 )
 _IS_DEFAULT_RUN = pytest.StashKey[bool]()

@@ -17,13 +17,13 @@ from prometheus_client import REGISTRY
 from saferetry._tools.lab.ports import reserve_port
 from saferetry.errors import ParkCall, PostponeCall
 from saferetry.testing import drain, feed
-from tests.outbox.partner import GONE, busy, serving
-from tests.rerun.running import run_pytest
 from tests.support import PATIENCE, eventually, tutorial
 from tests.support.broker import Broker
 from tests.support.manual import BLOCK, ROOT
 from tests.support.process import Process
 from tests.support.topic_reader import read_to_end
+from tests.tools.rerun_plugin.running import run_pytest
+from tests.worker.outbox.partner import GONE, busy, serving
 
 PAGE = (ROOT / "docs/consumer.md").read_text(encoding="utf-8")
 BLOCKS = {title: text for _, title, text in BLOCK.findall(PAGE)}

@@ -18,12 +18,12 @@ from fastapi.testclient import TestClient
 
 from saferetry._tools.lab.ports import reserve_port
 from saferetry.testing import drain, lose_reply
-from tests.rerun.running import run_pytest
 from tests.support import PATIENCE, eventually
 from tests.support.broker import Broker
 from tests.support.manual import BLOCK, ROOT
 from tests.support.process import Process
 from tests.support.topic_reader import read_to_end
+from tests.tools.rerun_plugin.running import run_pytest
 
 pytestmark = pytest.mark.extended
 

@@ -8,7 +8,7 @@ IMPORT = re.compile(r"^ *(?:from tests\S* import (?:\([^)]*\)|.*)|import tests\.
 # These run other files' whole tests again.
 EXEMPT = (
     "tests/compatibility/test_",  # on a later release's data; they are frozen
-    "tests/idempotency/test_privileges.py",  # as a user with few privileges
+    "tests/handlers/idempotency/test_privileges.py",  # as a user with few privileges
 )
 
 

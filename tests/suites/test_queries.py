@@ -17,11 +17,11 @@ from saferetry._worker.outbox.relay.pending import PendingMessages
 from saferetry._worker.outbox.relay.spans import Place, Span
 from saferetry._worker.outbox.report import report_on
 from saferetry._worker.registry import registry_of
-from tests.cli.inspected import REFERENCE, expose
-from tests.cli.runner import run_cli
 from tests.support import CommandLog, eventually, fail_command
 from tests.support.outbox_worker import running
 from tests.support.profiler import BALLAST, PAST, excess, profiled
+from tests.tools.cli.inspected import REFERENCE, expose
+from tests.tools.cli.runner import run_cli
 
 __all__ = ["expose"]
 

@@ -26,11 +26,11 @@ def left_out(path, *cases):
 
 def test_each_runner_keeps_the_first_quick_case_of_a_test_with_a_server():
     cases = ["server slow", "server", "server", "server async_twin", "server async_twin"]
-    assert left_out("tests/retry/test_errors.py", *cases) == [2, 4]
+    assert left_out("tests/client/retry/test_errors.py", *cases) == [2, 4]
 
 
 def test_a_test_without_a_server_keeps_all_its_cases():
-    assert left_out("tests/retry/test_errors.py", "", "") == []
+    assert left_out("tests/client/retry/test_errors.py", "", "") == []
 
 
 def test_a_suite_is_left_out():

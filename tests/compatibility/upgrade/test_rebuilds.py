@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tests.cli.shop_commands import cli, produce_singly
 from tests.compatibility.upgrade import releases
+from tests.tools.cli.shop_commands import cli, produce_singly
 
 __all__ = ["cli"]
 

@@ -7,9 +7,9 @@ from saferetry._base.logins import rejection_in
 from saferetry._base.steps import run
 from saferetry._worker.consumer.offsets.in_flight import InFlight, note_in_flight
 from saferetry._worker.consumer.offsets.streak import FailureStreak
-from tests.cli.inspected import expose
-from tests.cli.shop_commands import store_offset
-from tests.cli.status_reports import add_handler, app, database, status
+from tests.tools.cli.inspected import expose
+from tests.tools.cli.shop_commands import store_offset
+from tests.tools.cli.status_reports import add_handler, app, database, status
 
 __all__ = ["app", "database", "expose"]
 

@@ -10,10 +10,10 @@ from pydantic import BaseModel
 
 from saferetry import App, MongoClient, Settings
 from saferetry.testing import make_message
-from tests.cli.runner import run_cli
-from tests.cli.shop_commands import text_of
-from tests.outbox.running import running
 from tests.support.manual import BLOCK, ROOT
+from tests.tools.cli.runner import run_cli
+from tests.tools.cli.shop_commands import text_of
+from tests.worker.outbox.running import running
 
 
 @pytest.fixture

@@ -3,11 +3,11 @@
 from bson import Timestamp
 
 from saferetry import App
-from tests.cli.inspected import expose
-from tests.cli.runner import run_cli
-from tests.cli.shop_commands import produce_singly, store_offset
-from tests.cli.status_reports import status
 from tests.support import eventually
+from tests.tools.cli.inspected import expose
+from tests.tools.cli.runner import run_cli
+from tests.tools.cli.shop_commands import produce_singly, store_offset
+from tests.tools.cli.status_reports import status
 
 __all__ = ["expose"]
 

@@ -31,7 +31,9 @@ def test_a_mutant_that_does_not_compile_is_an_error(tmp_path):
         Mutant("rule", QUOTE.format("("), "client").write(tmp_path)
 
 
-@pytest.mark.parametrize("selection", ["tests/absent.py", "tests/test_settings.py -k no_such_test"])
+@pytest.mark.parametrize(
+    "selection", ["tests/absent.py", "tests/client/test_settings.py -k no_such_test"]
+)
 def test_a_stale_pytest_selection_is_an_error(selection):
     with pytest.raises(InvalidMutantError, match="pytest exited with status"):
         first_failure(Mutant("rule", QUOTE.format("'other'"), selection), campaign=None)

@@ -12,9 +12,9 @@ from typing import Any
 import saferetry
 from saferetry import App
 from saferetry._worker.runtime.signals import print_stacks_on_signal
-from tests.consumer.worker import Job
 from tests.suites.chaos.modes import MODES
 from tests.suites.chaos.outbox_worker import forward
+from tests.worker.consumer.worker import Job
 
 
 def receiving_app(job: Job) -> App:

@@ -17,9 +17,9 @@ from pymongo.errors import DuplicateKeyError
 import saferetry
 from saferetry import App, Settings, events
 from saferetry._worker.runtime.signals import print_stacks_on_signal
-from tests.consumer.worker import Job, keep_reporting
 from tests.suites.chaos.modes import MODES, write_unread, writes_without_reading
 from tests.suites.chaos.outbox_worker import write_effects
+from tests.worker.consumer.worker import Job, keep_reporting
 
 RETRY_BUDGET_MS = 2_000
 COLLECTIONS = ("cancellations", "reservations", "receipts", "customers")

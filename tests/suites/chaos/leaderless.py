@@ -19,12 +19,12 @@ from pymongo import MongoClient
 
 from saferetry._tools.lab.mongod import Mongod
 from saferetry._worker.outbox.relay.producer import TransactionalProducer
-from tests.outbox.publisher import TIMEOUT, Publisher
 from tests.suites.chaos.forwarding import OutputDamage, compare
 from tests.support import eventually, random_name
 from tests.support.leaderless import FragileKafka
 from tests.support.shop import Shop
 from tests.support.topic_reader import read_so_far
+from tests.worker.outbox.publisher import TIMEOUT, Publisher
 
 _BATCH = 5  # messages
 _NOTHING = "nothing follows"

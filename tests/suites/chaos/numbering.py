@@ -1,4 +1,4 @@
-"""The workload of `tests.consumer.worker`, which numbers each partition's messages in MongoDB."""
+"""The workload of `tests.worker.consumer.worker`, which numbers each partition's messages."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from typing import Any
 from pymongo import MongoClient
 from pymongo.read_concern import ReadConcern
 
-from tests.consumer.worker import Job
 from tests.suites.chaos.harness import Damage
 from tests.suites.chaos.modes import BUFFERED, HAS_BUFFERED
 from tests.support import random_name
+from tests.worker.consumer.worker import Job
 
 
 class Numbering:
@@ -29,7 +29,7 @@ class Numbering:
         folder: Where the consumers report their partitions.
     """
 
-    worker = "tests.consumer.worker"
+    worker = "tests.worker.consumer.worker"
 
     def __init__(
         self, mode: str, kafka: dict[str, Any], uri: str, client: MongoClient[Any], folder: Path

@@ -19,7 +19,7 @@ from pymongo.database import Database
 from pymongo.errors import PyMongoError
 
 from saferetry import App
-from tests.outbox.partner import GONE, OK, busy, post, serving
+from tests.worker.outbox.partner import GONE, OK, busy, post, serving
 
 KINDS = ("healthy", "gone", "seconds", "date")
 

@@ -1,6 +1,6 @@
 """A process of the outbox's chaos run, with a consumer and a relay.
 
-It numbers messages like `tests.consumer.worker`, and publishes each effect. Its ID is new in
+It numbers messages like `tests.worker.consumer.worker`, and publishes each effect. Its ID is new in
 every attempt, so a message from an attempt that was rolled back matches no document.
 """
 
@@ -20,10 +20,10 @@ from confluent_kafka import Producer
 import saferetry
 from saferetry import App
 from saferetry._worker.runtime.signals import print_stacks_on_signal
-from tests.consumer.worker import Job, keep_reporting
 from tests.suites.chaos.modes import MODES, write_unread, writes_without_reading
 from tests.suites.chaos.outbox_calls import add_webhooks
 from tests.suites.chaos.outbox_timers import add_timers
+from tests.worker.consumer.worker import Job, keep_reporting
 
 CONTROL = "control"  # the mode that produces in the handler, without the outbox
 

@@ -1,7 +1,7 @@
 """The app of the consumer's chaos run, for `saferetry run tests.suites.chaos.service:create_app`.
 
-It numbers messages like `tests.consumer.worker`, and logs each run of its handler's body to a
-file, which no rollback undoes. Other files tell it when to be slow. `events` says which
+It numbers messages like `tests.worker.consumer.worker`, and logs each run of its handler's body to
+a file, which no rollback undoes. Other files tell it when to be slow. `events` says which
 messages are copies, for which the handler raises after it has written, and which set a timer.
 """
 
@@ -18,9 +18,9 @@ from typing import Any
 
 from saferetry import App
 from saferetry._client.driver.binding import current_transaction
-from tests.consumer.worker import keep_reporting, write_effects
 from tests.suites.chaos.events import Event, Stream
 from tests.suites.chaos.modes import MODES, write_unread, writes_without_reading
+from tests.worker.consumer.worker import keep_reporting, write_effects
 
 DEPLOYING = "deploying"  # while this file exists, all processes have slow calls
 FAILED_BESIDE_OTHERS = "failed-beside-others"  # a message has raised after another of its batch

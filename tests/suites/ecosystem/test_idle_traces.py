@@ -3,13 +3,13 @@
 from functools import partial
 
 from saferetry import AsyncMongoClient, MongoClient
-from tests.consumer.waiting import both_apis
 from tests.suites.ecosystem.tracing import spans, traced_commands
 from tests.support import eventually
 from tests.support.commands import CommandLog
 from tests.support.driving import Api, done
 from tests.support.gauges import gauge
 from tests.support.kafka_fixtures import shop
+from tests.worker.consumer.waiting import both_apis
 
 __all__ = ["gauge", "shop", "spans"]
 

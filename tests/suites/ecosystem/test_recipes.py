@@ -42,7 +42,7 @@ DOCUMENTED_URI = "mongodb://localhost:27017/shop?replicaSet=rs0&socketTimeoutMS=
 RECIPES = {
     title: text
     for _, title, text in BLOCK.findall((ROOT / "docs/frameworks.md").read_text())
-    if not title.startswith("faststream")  # `tests/consumer` runs those with the other loops
+    if not title.startswith("faststream")  # `tests/worker/consumer` runs those with the other loops
 }
 
 

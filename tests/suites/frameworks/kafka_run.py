@@ -7,11 +7,11 @@ import json
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
-from tests.consumer.recipe_proof import GroupObserver
 from tests.suites.chaos.harness import Damage
 from tests.suites.frameworks.proof import ROUND, TIMEOUT, Run, Site
 from tests.support.broker import Broker
 from tests.support.kafka_log import KafkaLog
+from tests.worker.consumer.recipe_proof import GroupObserver
 
 PARTITIONS = 4
 ROLLED_BACK = "rolled back"

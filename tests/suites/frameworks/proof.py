@@ -20,12 +20,12 @@ from typing import Self, TypeVar
 
 from pymongo.database import Database
 
-from tests.consumer.recipe_proof import Trap
 from tests.suites.chaos.fleet import Fleet
 from tests.suites.chaos.harness import Damage
 from tests.support import Fault, Mongod, Proxy, eventually
 from tests.support.faults import allow_unfired
 from tests.support.manual import BLOCK, ROOT
+from tests.worker.consumer.recipe_proof import Trap
 
 ENVIRONMENTS = ROOT / ".out/frameworks"
 TIMEOUT = 120.0  # seconds for each thing that is awaited

@@ -1,7 +1,7 @@
 """An outage of MongoDB under the recipe for FastStream and the programs of "Keep your loop".
 
-`tests/consumer/test_existing_consumer.py` takes them through the other faults. This one is here
-because it kills the server. Their libraries are among the tests' own requirements.
+`tests/worker/consumer/test_existing_consumer.py` takes them through the other faults. This one is
+here because it kills the server. Their libraries are among the tests' own requirements.
 """
 
 import sys
@@ -9,9 +9,9 @@ from collections import Counter
 
 import pytest
 
-from tests.consumer.recipe_proof import PROGRAMS, kafka_replacements
 from tests.suites.frameworks.kafka_run import SESSION, KafkaRun
 from tests.suites.frameworks.proof import edited
+from tests.worker.consumer.recipe_proof import PROGRAMS, kafka_replacements
 
 pytestmark = [pytest.mark.framework, pytest.mark.apache_kafka]
 

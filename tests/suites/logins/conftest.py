@@ -4,10 +4,10 @@ from contextlib import closing
 
 import pytest
 
-from tests.cli.project import project
 from tests.support import random_name
 from tests.support.secure_mongod import secure_mongod
 from tests.support.shop import Shop
+from tests.tools.cli.project import project
 
 __all__ = ["project"]
 

@@ -11,8 +11,8 @@ from saferetry._base import clock
 from saferetry._worker.kafka.config import KafkaConfig
 from saferetry._worker.kafka.logins import KafkaLogins
 from saferetry._worker.outbox.relay.producer import check_settings
-from tests.cli.project import NO_KAFKA, NO_MONGODB
 from tests.support import eventually
+from tests.tools.cli.project import NO_KAFKA, NO_MONGODB
 
 AUTHENTICATION, SSL = KafkaError._AUTHENTICATION, KafkaError._SSL
 NO_TOKEN = "Failed to acquire SASL OAUTHBEARER token: "

@@ -9,10 +9,10 @@ from pymongo.server_api import ServerApi
 
 from saferetry import App, MongoClient
 from saferetry._base import own_collections
-from tests.cli.runner import run_cli
-from tests.cli.shop_commands import cli, produce_singly
 from tests.support import eventually
 from tests.support.outbox_worker import running
+from tests.tools.cli.runner import run_cli
+from tests.tools.cli.shop_commands import cli, produce_singly
 
 __all__ = ["cli"]
 

@@ -10,7 +10,7 @@ from saferetry import App, AsyncMongoClient, MongoClient
 from saferetry._base.tracebacks import chain_of
 from saferetry._tools.cli.options import find_kafka_config
 from saferetry.errors import ConfigurationError, InvalidURI
-from tests.cli.project import NO_KAFKA, NO_MONGODB
+from tests.tools.cli.project import NO_KAFKA, NO_MONGODB
 
 PASSWORD = "hunter2"
 LOGIN = {"sasl.password": PASSWORD, "ssl.key.password": PASSWORD}

@@ -5,11 +5,11 @@ from contextlib import closing
 import pytest
 
 from saferetry._worker.consumer.admin.redrive import LetterFilter
-from tests.consumer.dead_letters import open_queue
 from tests.suites.rollback.site import LAGGING, on_replica_set
 from tests.support.handlers import HandlerError
 from tests.support.service import sync_only
 from tests.support.shop import Shop
+from tests.worker.consumer.dead_letters import open_queue
 
 pytestmark = pytest.mark.slow  # starts a replica set of three, or restarts a server
 

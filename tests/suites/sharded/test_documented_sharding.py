@@ -13,9 +13,9 @@ from saferetry._worker.consumer.offsets.store import (
     OffsetStore,
     offsets_collection,
 )
-from tests.consumer.keyed import Ledger, each_mode, payment
 from tests.support.driving import done
 from tests.support.service import sync_only
+from tests.worker.consumer.keyed import Ledger, each_mode, payment
 
 pytestmark = pytest.mark.slow  # keeps a sharded cluster busy, or waits for it
 

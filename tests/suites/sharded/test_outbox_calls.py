@@ -2,8 +2,8 @@
 
 from saferetry._tools.cli.doctor import _check_outbox_shards
 from saferetry.testing import drain
-from tests.outbox.running import running
 from tests.support.driving import done
+from tests.worker.outbox.running import running
 
 
 async def test_a_cross_shard_handler_publishes_and_calls_once(service, shard):

@@ -3,7 +3,7 @@
 import pytest
 
 from saferetry import events
-from tests.idempotency.fallback import once_with_fallback
+from tests.handlers.idempotency.fallback import once_with_fallback
 from tests.support import failpoint
 from tests.support.driving import done
 from tests.support.handlers import HandlerError

@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.cli.repairs import Stockroom
-from tests.cli.shop_commands import cli, text_of
 from tests.support.shop import Shop
+from tests.tools.cli.repairs import Stockroom
+from tests.tools.cli.shop_commands import cli, text_of
 
 __all__ = ["cli"]
 

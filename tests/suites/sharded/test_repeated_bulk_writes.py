@@ -12,7 +12,7 @@ from pymongo.errors import PyMongoError
 
 from saferetry import Settings
 from saferetry.errors import RetryRefusedError
-from tests.retry.loops import reports_in
+from tests.client.retry.loops import reports_in
 from tests.suites.sharded.writes import (
     INCREMENT,
     counters,

@@ -17,7 +17,8 @@ no statement would be right in both cases.
 Splitting a write so that no command names a document twice would avoid gaps altogether, but can
 cost a healthy cluster most of its speed.
 
-Everything here is a pure function of the statements and the history. `tests/retry/model` checks it.
+Everything here is a pure function of the statements and the history. `tests/client/retry/model`
+checks it.
 """
 
 from collections import defaultdict

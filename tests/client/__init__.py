@@ -1,0 +1,1 @@
+"""Tests of the client, and of all else that `import saferetry` loads."""

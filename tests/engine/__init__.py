@@ -1,0 +1,1 @@
+"""Tests of the engine. Most of them reach it through `@app.once`."""

@@ -1,0 +1,1 @@
+"""What follows a failed attempt: the verdict, its confirmation and the pause."""

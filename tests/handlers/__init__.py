@@ -1,0 +1,1 @@
+"""Tests of `@app.once`, and of the values that handlers take and return."""

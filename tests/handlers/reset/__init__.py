@@ -1,0 +1,1 @@
+"""A rerun starts with the arguments and the input of the first attempt."""

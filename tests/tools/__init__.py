@@ -1,0 +1,1 @@
+"""Tests of the command line, the demo, `saferetry.testing` and the pytest plugin."""

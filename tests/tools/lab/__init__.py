@@ -1,0 +1,1 @@
+"""The temporary servers and the proxy, on which the other tests depend."""

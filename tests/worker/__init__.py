@@ -1,0 +1,1 @@
+"""Tests of `App.run`, its services and its metrics."""
