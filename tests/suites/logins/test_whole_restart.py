@@ -27,6 +27,7 @@ pytestmark = [
     pytest.mark.apache_kafka,
     pytest.mark.timeout(300 + 120 * RESTARTS),
     pytest.mark.slow,  # starts a replica set of three, or restarts a server
+    pytest.mark.real_time,  # a write must arrive within the second in which the primary lacks keys
 ]
 
 
