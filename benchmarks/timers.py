@@ -97,9 +97,9 @@ def fire_all(app: App, database: Database, workers: int, count: int) -> list[dic
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(app.run, workers=workers)
         try:
-            eventually(
-                lambda: running.done() or not database.saferetry_outbox.find_one(), TIMEOUT, 0.2
-            )
+            # A `find_one` would step over every deleted timer, and so slow the server down.
+            waiting = database[OUTBOX].estimated_document_count
+            eventually(lambda: running.done() or not waiting(), TIMEOUT, 0.2)
         finally:
             app.stop()
         running.result()
