@@ -118,6 +118,13 @@ async def test_different_arguments_are_refused(handle):
             pytest.fail(key)
 
 
+async def test_different_arguments_are_refused_if_they_are_secret_tokens(handle):
+    """A token gets no slow hash, so only the fingerprint itself tells two of them apart."""
+    await done(handle("k", SecretStr("1" * 32)))
+    with pytest.raises(KeyReusedError):
+        await done(handle("k", SecretStr("2" * 32)))
+
+
 async def test_model_with_a_field_that_cannot_be_compared_is_refused(handle):
     lazy = create_model("Lazy", lines=(Iterable[int], ...))
     with pytest.raises(ConfigurationError, match="cannot be compared"):

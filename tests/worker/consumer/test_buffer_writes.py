@@ -6,6 +6,7 @@ import copy
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
+from threading import Event
 from unittest import mock
 
 import pymongo
@@ -20,7 +21,7 @@ from saferetry._client.driver import held_writes
 from saferetry._engine.transaction import buffering
 from saferetry.errors import ConfigurationError, TransactionUsageError
 from saferetry.testing import MockClient, feed, feed_async
-from tests.support import fail_command
+from tests.support import PATIENCE, fail_command
 from tests.support.driving import api, done, short_heartbeats
 from tests.support.service import async_only, service, sync_only, whole_batches
 
@@ -289,6 +290,41 @@ async def test_a_savepoint_undoes_only_its_own_writes(service):
 
     assert await consume(service, work, 2) == [0, 1]
     assert service.stored() == [0, 1, 10, 11, 20, 21]
+
+
+@sync_only
+async def test_a_savepoint_that_begins_during_another_threads_write_keeps_it_waiting(
+    service, monkeypatch
+):
+    service.plain_db.c.insert_one({"_id": 0, "n": 0})
+    is_writing, has_read, was_offered = Event(), Event(), Event()
+    buffer_write = buffering.BufferingTransaction.buffer_write
+
+    def buffer_after_the_read(transaction, write):
+        is_writing.set()
+        assert has_read.wait(PATIENCE)
+        try:
+            return buffer_write(transaction, write)
+        finally:
+            was_offered.set()
+
+    def add_ten():
+        assert is_writing.wait(PATIENCE)
+        with service.client.start_session() as session, session.start_transaction():
+            document = service.db.c.find_one(0, session=session)
+            has_read.set()
+            assert was_offered.wait(PATIENCE)
+            service.db.c.replace_one({"_id": 0}, {"n": document["n"] + 10}, session=session)
+
+    async def work(_offset):
+        with ThreadPoolExecutor(1) as pool:
+            other = pool.submit(contextvars.copy_context().run, add_ten)
+            await increment(service)
+        other.result()
+
+    monkeypatch.setattr(buffering.BufferingTransaction, "buffer_write", buffer_after_the_read)
+    await consume(service, work, 1)
+    assert service.stored("n") == [11]
 
 
 @async_only
