@@ -25,16 +25,21 @@ case must still match the reference run. Cursors and `delete_many` occur only in
 they need no excuse, and the user's own transactions do not occur. The client of `asking` has no
 budget, so it may raise.
 
-    plans        draws the cases
-    handlers     the application code under test, with `random_operations`
-    worker       a process that runs cases, as told by a `jobs.Job`
-    delivery     triggers the faults of a case inside a worker
-    network      the proxy that injects them
-    deployments  the servers, with their failovers, rollbacks and chunk migrations
-    oracle       compares documents and results with the reference run
-    excuses      says which errors a call may raise
-    cold_starts  tests the first calls of a new process, `cold_worker`
-    campaign     runs the batches and supervises the workers
+Through mongos, the manual leaves two kinds of transaction to the server's expiry: that of a dead
+worker whose mongos has died too, and one that a cancelled statement opens on its shard after the
+client has killed the session. The campaign ends those after ten seconds, and counts them.
+
+    plans              draws the cases
+    handlers           the application code under test, with `random_operations`
+    worker             a process that runs cases, as told by a `jobs.Job`
+    delivery           triggers the faults of a case inside a worker
+    network            the proxy that injects them
+    deployments        the servers, with their failovers, rollbacks and chunk migrations
+    oracle             compares documents and results with the reference run
+    excuses            says which errors a call may raise
+    open_transactions  says which transactions may stay open
+    cold_starts        tests the first calls of a new process, `cold_worker`
+    campaign           runs the batches and supervises the workers
 
 `rollbacks` (lag and rollbacks), `mutants` (mutation testing), `soak` and `worker_soak` (resource
 leaks) are separate programs.

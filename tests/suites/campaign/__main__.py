@@ -79,6 +79,8 @@ def _print_summary(campaign: Campaign, reports: list[Report], minutes: float) ->
     print(f"  may_have_been_applied: {_format_counts(answers) or 'no errors'}")
     excused = sum((report.excused for report in reports), Counter[str]())
     print(f"  excused errors: {_format_counts(excused) or 'none'}")
+    expired = _format_counts(campaign.transactions.expired)
+    print(f"  transactions that were left to expire: {expired or 'none'}")
     missing_keys = sum(proxy.missing_keys for proxy in campaign.deployment.proxies)
     print(f"  replies with KeyNotFound: {missing_keys}")
     print(

@@ -32,6 +32,7 @@ from tests.suites.campaign.deployments import (
 )
 from tests.suites.campaign.handlers import ASYNC, SYNC
 from tests.suites.campaign.jobs import Job, Variant
+from tests.suites.campaign.open_transactions import OpenTransactions
 from tests.suites.campaign.oracle import Report, compare_with_reference, find_unreplicated_successes
 from tests.suites.campaign.plans import KILLABLE_WORKERS, WORKERS
 
@@ -40,11 +41,7 @@ _MIN_BATCH_SIZE = 100
 _FAULTS_PER_CASE = 1.8  # slightly below the average
 _RESUME_INTERVAL = 1.0  # the longest that a worker stays suspended, in seconds
 _RECOVERY_PERIOD = 5.0  # seconds after a restart, so that no call has to outlast two
-_GRACE_PERIOD = 5.0  # seconds for transactions to end after the workers have exited
-_OPEN_TRANSACTIONS = [
-    {"$currentOp": {"allUsers": True, "idleSessions": True}},
-    {"$match": {"transaction.parameters.autocommit": False}},
-]
+_EXPIRY_INTERVAL = 2.0  # seconds
 
 _Processes = dict[subprocess.Popen[bytes], Job]
 
@@ -62,6 +59,7 @@ class Campaign:
 
     Attributes:
         fault_counts: How many faults of each kind have been injected.
+        transactions: Those that are open on the servers.
     """
 
     def __init__(
@@ -81,13 +79,15 @@ class Campaign:
         self._has_restarts = restarts
         self._stall_timeout = stall_timeout
         self._control_share = control_share
-        self._killed_app_names: set[str] = set()
         self._unreplicated_successes: dict[int, str] = {}
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             self._folder = Path(stack.enter_context(TemporaryDirectory(prefix="campaign-")))
             self.deployment = self._deploy(stack)
+            self.transactions = OpenTransactions(
+                self.deployment, self._folder, is_sharded=self._is_sharded
+            )
             self._other_cluster = stack.enter_context(Mongod())
             self._client = self.deployment.client
             self.server_version = self._client.server_info()["version"]
@@ -158,7 +158,7 @@ class Campaign:
             cold_starts.find_problem(self._client, cold_start, output)
             for cold_start, output in zip(starts, outputs, strict=True)
         ]
-        abandoned = self._find_abandoned_transactions()
+        abandoned = self.transactions.find_abandoned()
 
         self._run_reference(job)
         report = compare_with_reference(self._client, job)
@@ -174,15 +174,8 @@ class Campaign:
     def _reset(self) -> None:
         """Discard the data and logs of the previous batch, and prepare the databases."""
         self._unreplicated_successes.clear()
-        for server in self.deployment.data_servers:
-            # An open transaction from the previous batch would block dropDatabase.
-            sessions = [
-                operation["lsid"] for operation in server.admin.aggregate(_OPEN_TRANSACTIONS)
-            ]
-            if sessions:
-                patterns = [{"lsid": session} for session in sessions]
-                server.admin.command("killAllSessionsByPattern", patterns)
-        self._prolong_transactions()
+        self.transactions.abort_all()  # one from the previous batch would block dropDatabase
+        self.transactions.prolong()
         for variant in Variant:
             self._client.drop_database(variant.value)
         self.deployment.distribute_collections()
@@ -194,11 +187,6 @@ class Campaign:
             GridFSBucket(database).upload_from_stream_with_id(-1, "first", b"text")
         for log in self._folder.glob("*.log"):
             log.unlink()
-
-    def _prolong_transactions(self) -> None:
-        """No case may pass by waiting for the server to expire an abandoned transaction."""
-        for server in self.deployment.data_servers:
-            server.admin.command("setParameter", 1, transactionLifetimeLimitSeconds=600)
 
     @contextlib.contextmanager
     def _disrupting(self) -> Iterator[None]:
@@ -217,7 +205,7 @@ class Campaign:
                 if not finished.is_set():
                     self.deployment.restart_all(cleanly=cleanly)
                     self.fault_counts["restarts of all servers"] += 1
-                    self._prolong_transactions()
+                    self.transactions.prolong()
                     finished.wait(_RECOVERY_PERIOD)
 
         def repeat(disruption: Disruption) -> None:
@@ -226,9 +214,10 @@ class Campaign:
                 disruption.action()
                 finished.wait(disruption.interval)
 
+        expiry = Disruption(self.transactions.expire, _EXPIRY_INTERVAL)
         with ThreadPoolExecutor() as pool:
             restarts = pool.submit(restart)
-            results = pool.map(repeat, self.deployment.disruptions)
+            results = pool.map(repeat, [*self.deployment.disruptions, expiry])
             try:
                 yield
             finally:
@@ -248,20 +237,6 @@ class Campaign:
             for api in (SYNC, ASYNC)
         ]
         self._run_workers(jobs)
-
-    def _find_abandoned_transactions(self) -> list[str]:
-        """Describe the transactions that stay open although their worker was not killed."""
-        deadline = time.monotonic() + _GRACE_PERIOD
-        while True:
-            abandoned = [
-                f"{operation.get('appName')} {operation['lsid']['id']} {operation['transaction']}"
-                for server in self.deployment.data_servers
-                for operation in server.admin.aggregate(_OPEN_TRANSACTIONS)
-                if operation.get("appName") not in self._killed_app_names
-            ]
-            if not abandoned or time.monotonic() > deadline:
-                return abandoned
-            time.sleep(0.1)
 
     def _run_workers(self, jobs: list[Job]) -> None:
         """Start a process for each job, and supervise them until all have finished."""
@@ -295,7 +270,7 @@ class Campaign:
                 continue
             del running[process]
             if status == -signal.SIGKILL:
-                self._killed_app_names.add(job.app_name)
+                self.transactions.killed_workers.add(job.app_name)
                 restarted = replace(job, restarts=job.restarts + 1)
                 running[_start_worker(restarted)] = restarted
             elif status:
@@ -307,19 +282,23 @@ class Campaign:
             process.send_signal(signal.SIGCONT)
             if time.time() - job.log_path.stat().st_mtime > self._stall_timeout:
                 if job.worker not in KILLABLE_WORKERS or not self.fault_counts["interrupted"]:
-                    raise TimeoutError(_describe_stall(process, job))
+                    raise TimeoutError(self._describe_stall(process, job))
                 # An asynchronous exception can leave one of PyMongo's locks held forever. An
                 # operator would restart such a process.
                 process.kill()
                 self.fault_counts["restarted"] += 1
 
-
-def _describe_stall(process: subprocess.Popen[bytes], job: Job) -> str:
-    """End a stuck worker, which prints its threads' stacks, and return its last events."""
-    process.send_signal(signal.SIGUSR1)
-    process.wait()
-    events = "\n".join(job.log_path.read_text().splitlines()[-20:])
-    return f"{job.app_name} is stuck; its stacks are on stderr. Its last events:\n{events}"
+    def _describe_stall(self, process: subprocess.Popen[bytes], job: Job) -> str:
+        """End a stuck worker, which prints its threads' stacks, and return what may explain it."""
+        transactions = "\n".join(self.transactions.describe_all())
+        process.send_signal(signal.SIGUSR1)
+        process.wait()
+        events = "\n".join(job.log_path.read_text().splitlines()[-20:])
+        return (
+            f"{job.app_name} is stuck; its stacks are on stderr. Its last events:\n{events}\n"
+            f"Killed workers: {sorted(self.transactions.killed_workers)}\n"
+            f"Open transactions:\n{transactions}"
+        )
 
 
 def _start_worker(job: Job) -> subprocess.Popen[bytes]:

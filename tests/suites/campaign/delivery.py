@@ -20,6 +20,9 @@ from saferetry._engine.transaction.queues import QUEUES
 from tests.suites.campaign.jobs import Event, Job, WorkerLog
 from tests.suites.campaign.plans import Plan
 
+_TRANSACTION_ENDS = ("commitTransaction", "abortTransaction")
+_CANCELLATIONS = ("CancelledError", "InterruptedHandlerError")
+
 
 class InterruptedHandlerError(BaseException):
     """Raised at an arbitrary point in a handler, as a task runner's time limit would be."""
@@ -115,6 +118,35 @@ class FaultTrigger(CommandListener):
     def succeeded(self, event): ...
 
     def failed(self, event): ...
+
+
+class CancellationLog(CommandListener):
+    """Logs the transactions that the client kills after one of their statements was cancelled."""
+
+    def __init__(self, log: WorkerLog) -> None:
+        self._log = log
+        self._statements: dict[int, tuple[str, int]] = {}  # session and `txnNumber`, by request id
+        self._cancelled: dict[str, int] = {}  # the `txnNumber`, by session
+
+    def started(self, event):
+        command = event.command
+        if "autocommit" in command and event.command_name not in _TRANSACTION_ENDS:
+            self._statements[event.request_id] = (command["lsid"]["id"].hex(), command["txnNumber"])
+        for killed in command.get("killSessions", ()):
+            session = killed["id"].hex()
+            if (number := self._cancelled.pop(session, None)) is not None:
+                delivery = current_delivery.get()
+                case = delivery.plan.number if delivery else None
+                self._log.write(Event.CANCELLED, case, session, number)
+
+    def succeeded(self, event):
+        self._statements.pop(event.request_id, None)
+
+    def failed(self, event):
+        statement = self._statements.pop(event.request_id, None)
+        if statement and event.failure.get("errtype") in _CANCELLATIONS:
+            session, number = statement
+            self._cancelled[session] = number
 
 
 def _is_any_call_waiting() -> bool:

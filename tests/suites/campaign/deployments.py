@@ -55,6 +55,7 @@ class Deployment(Protocol):
         client: A plain PyMongo client with all privileges.
         data_servers: Such a client for each replica set that stores data.
         disruptions: They run concurrently, and each leaves all servers running.
+        mongos_replaced_at: The `time.time` at which a crashed mongos last came back.
     """
 
     name: str
@@ -63,6 +64,7 @@ class Deployment(Protocol):
     client: MongoClient
     data_servers: Sequence[MongoClient]
     disruptions: Sequence[Disruption]
+    mongos_replaced_at: float = 0.0
 
     def direct_uri(self) -> str:
         """Return a connection string that bypasses the proxies."""
@@ -214,8 +216,11 @@ class ShardedDeployment(Deployment):
     def _crash(self) -> None:
         server = next(self._victims)
         server.restart()
-        is_mongos = server in self._cluster.routers
-        self._fault_counts["mongos killed" if is_mongos else "shard primaries killed"] += 1
+        if server in self._cluster.routers:
+            self.mongos_replaced_at = time.time()
+            self._fault_counts["mongos killed"] += 1
+        else:
+            self._fault_counts["shard primaries killed"] += 1
 
     def _move_chunk(self) -> None:
         """Move a random chunk to the other shard. Outages and open transactions can prevent it."""

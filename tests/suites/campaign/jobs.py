@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
@@ -22,6 +23,7 @@ class Event(StrEnum):
 
     INJECTED = "injected"  # details: command number, fault, command name
     QUEUED = "queued"  # another call waited for its turn at a command; details: command number
+    CANCELLED = "cancelled"  # a cancelled statement's session is killed; details: id, `txnNumber`
     ASKED = "asked"  # details: `may_have_been_applied`, the write's `_id` or None, repr
     GAVE_UP = "gave up"  # a call raised a server's error; details: `Excuse` or None, description
     REDELIVERED = "redelivered"  # details: error name
@@ -92,3 +94,9 @@ def read_log(path: Path) -> list[list[Any]]:
     """Return the lines of a worker's log, each as `[event, case, *details]`."""
     *lines, _unfinished = path.read_text().split("\n")
     return [json.loads(line) for line in lines]
+
+
+def read_logs(folder: str | Path, variant: str) -> Iterator[list[Any]]:
+    """Yield the lines of all workers of a variant."""
+    for path in Path(folder).glob(f"{variant}-*.log"):
+        yield from read_log(path)

@@ -6,7 +6,6 @@ import json
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any
 
 from pymongo import MongoClient, timeout
@@ -17,7 +16,7 @@ from pymongo.read_concern import ReadConcern
 
 from tests.suites.campaign import asking
 from tests.suites.campaign.excuses import are_notes_of_a_read
-from tests.suites.campaign.jobs import Event, Job, Variant, read_log
+from tests.suites.campaign.jobs import Event, Job, Variant, read_logs
 from tests.suites.campaign.plans import Plan, draw_plan
 
 _MAJORITY_READ_TIMEOUT = 5.0  # seconds
@@ -84,7 +83,7 @@ def compare_with_reference(client: MongoClient, job: Job) -> Report:
     outcomes = _read_outcomes(job.folder, job.variant)
     expected_outcomes = _read_outcomes(job.folder, Variant.REFERENCE)
 
-    queued = sum(event == Event.QUEUED for event, *_ in _read_lines(job.folder, job.variant))
+    queued = sum(event == Event.QUEUED for event, *_ in read_logs(job.folder, job.variant))
     report = Report(cases=len(job.cases), calls_beside_queue=queued)
     for case in job.cases:
         report.outcome_counts.update(outcome.label for outcome in outcomes[case])
@@ -106,7 +105,7 @@ def compare_with_reference(client: MongoClient, job: Job) -> Report:
 
 def check_excuses(job: Job, report: Report) -> None:
     """Add each call that has raised a server's error without an excuse to the failures."""
-    for event, case, *details in _read_lines(job.folder, job.variant):
+    for event, case, *details in read_logs(job.folder, job.variant):
         if event != Event.GAVE_UP:
             continue
         excuse, error = details
@@ -120,7 +119,7 @@ def check_excuses(job: Job, report: Report) -> None:
 def _check_answers(client: MongoClient, job: Job, report: Report) -> None:
     """Add each False of `may_have_been_applied` for a stored write or a handler to the failures."""
     stored = {document["_id"] for document in client[job.variant][asking.COLLECTION].find()}
-    for event, case, *details in _read_lines(job.folder, job.variant):
+    for event, case, *details in read_logs(job.folder, job.variant):
         if event != Event.ASKED:
             continue
         answer, tag, error = details
@@ -212,15 +211,10 @@ def _find_problem(
 def _read_outcomes(folder: str, variant: str) -> defaultdict[int, list[Outcome]]:
     """Return the outcomes that the workers of one variant logged, by case number."""
     outcomes = defaultdict(list)
-    for event, case, value, *details in _read_lines(folder, variant):
-        if event not in (Event.INJECTED, Event.QUEUED, Event.ASKED, Event.GAVE_UP):
+    for event, case, value, *details in read_logs(folder, variant):
+        if event in (Event.REDELIVERED, Event.RETURNED, Event.RAISED):
             outcomes[case].append(Outcome(event, value, details))
     return outcomes
-
-
-def _read_lines(folder: str, variant: str) -> Iterator[list[Any]]:
-    for path in Path(folder).glob(f"{variant}-*.log"):
-        yield from read_log(path)
 
 
 def _read_effects(

@@ -33,6 +33,7 @@ from saferetry.errors import may_have_been_applied
 from tests.suites.campaign import asking
 from tests.suites.campaign.awaiting import resolve, run_sync
 from tests.suites.campaign.delivery import (
+    CancellationLog,
     Delivery,
     FaultTrigger,
     InterruptedHandlerError,
@@ -75,7 +76,9 @@ class Worker:
         self._log = WorkerLog(job.log_path)
 
         uses_saferetry = job.variant == Variant.SAFERETRY
-        self._listeners = [FaultTrigger(job, self._log)] if self._under_faults else []
+        self._listeners = []
+        if self._under_faults:
+            self._listeners = [FaultTrigger(job, self._log), CancellationLog(self._log)]
         client = self._connect(
             saferetry if uses_saferetry else pymongo, w="majority", event_listeners=self._listeners
         )

@@ -1,0 +1,110 @@
+"""The campaign ends the transactions that the manual leaves to the server, and no others."""
+
+import asyncio
+import threading
+import time
+from types import SimpleNamespace
+
+import pymongo
+import pytest
+from bson import Int64
+
+import saferetry
+from tests.suites.campaign.delivery import CancellationLog
+from tests.suites.campaign.jobs import WorkerLog, read_log
+from tests.suites.campaign.open_transactions import Limit, OpenTransactions
+from tests.support import PATIENCE, Fault, random_name
+from tests.support.handler_process import abandon_transaction, processes
+from tests.support.service import async_only
+from tests.support.sessions import open_transactions
+
+__all__ = ["processes"]
+
+pytestmark = pytest.mark.slow  # keeps a sharded cluster busy, or waits for it
+
+
+@pytest.fixture
+def deployment(cluster):
+    return SimpleNamespace(data_servers=[cluster.shard_admins["a"]], mongos_replaced_at=0.0)
+
+
+@pytest.fixture
+def transactions(deployment, tmp_path):
+    watched = OpenTransactions(deployment, tmp_path, is_sharded=True)
+    watched.abort_all()
+    yield watched
+    watched.abort_all()
+
+
+def test_only_a_dead_worker_that_has_lost_a_mongos_expires(
+    cluster, login, database_name, processes, deployment, transactions
+):
+    cluster.admin[database_name].create_collection("c")
+    orphan, reapable, living = names = [random_name("worker") for _ in range(3)]
+
+    def abandon(name):
+        uri = cluster.uri(database_name, router=1)
+        abandon_transaction(processes, uri, {"_id": name}, appName=name, **login)
+
+    def still_open():
+        return [name for name in names if open_transactions(cluster.shard_admins["a"], name)]
+
+    abandon(orphan)
+    abandon(living)
+    cluster.routers[1].restart()
+    deployment.mongos_replaced_at = time.time()
+    abandon(reapable)
+    transactions.killed_workers |= {orphan, reapable}
+
+    transactions.expire(after=2 * PATIENCE)
+    assert still_open() == names
+    (abandoned,) = transactions.find_abandoned(grace_period=0)
+    assert abandoned.startswith(living)
+    assert (still_open(), transactions.expired) == ([reapable, living], {Limit.LOST_MONGOS: 1})
+
+
+@async_only
+@pytest.mark.parametrize(("later_transactions", "expired"), [(0, 1), (1, 0)])
+async def test_only_the_transaction_of_a_cancelled_statement_expires(
+    service, cluster, login, transactions, tmp_path, later_transactions, expired
+):
+    service.plain_db.create_collection("c")
+    log = tmp_path / "saferetry-0.log"
+    log.touch()
+    has_ended = threading.Event()
+    client = saferetry.AsyncMongoClient(
+        service.proxy.uri(service.plain_db.name),
+        event_listeners=[service.log, CancellationLog(WorkerLog(log))],
+        **login,
+    )
+
+    @saferetry.App(random_name("app"), client).once(key="key")
+    async def handle(key):
+        await client.get_default_database().c.insert_one({"_id": "late"})
+
+    def cancel(_name, frame):
+        if b"late\0" not in frame:
+            return None
+        call.get_loop().call_soon_threadsafe(call.cancel)
+        has_ended.wait(PATIENCE)
+        return Fault("cut")
+
+    service.proxy.follow(cancel)
+    async with client:
+        call = asyncio.ensure_future(handle("k"))
+        with pytest.raises(asyncio.CancelledError):
+            await call
+        has_ended.set()
+    assert len(read_log(log)) == 1
+
+    # `Database.command` would replace the statement's session.
+    (statement,) = service.log.unanswered("insert")
+    statement["txnNumber"] = Int64(statement["txnNumber"] + later_transactions)
+    with (
+        pymongo.MongoClient(cluster.uri(router=0), **login) as network,
+        network._conn_for_writes(None, "late") as connection,
+    ):
+        connection.command(statement["$db"], statement)
+
+    assert len(transactions.find_abandoned(grace_period=0)) == 1 - expired
+    assert transactions.expired[Limit.LATE_STATEMENT] == expired
