@@ -121,28 +121,31 @@ class FaultTrigger(CommandListener):
 
 
 class CancellationLog(CommandListener):
-    """Logs the transactions that the client kills after one of their statements was cancelled."""
+    """Logs each transaction that the client has killed after its statement was cancelled."""
 
     def __init__(self, log: WorkerLog) -> None:
         self._log = log
         self._statements: dict[int, tuple[str, int]] = {}  # session and `txnNumber`, by request id
+        self._kills: dict[int, list[str]] = {}  # the sessions, by request id
         self._cancelled: dict[str, int] = {}  # the `txnNumber`, by session
 
     def started(self, event):
         command = event.command
-        if "autocommit" in command and event.command_name not in _TRANSACTION_ENDS:
+        if event.command_name == "killSessions":
+            self._kills[event.request_id] = [each["id"].hex() for each in command["killSessions"]]
+        elif "autocommit" in command and event.command_name not in _TRANSACTION_ENDS:
             self._statements[event.request_id] = (command["lsid"]["id"].hex(), command["txnNumber"])
-        for killed in command.get("killSessions", ()):
-            session = killed["id"].hex()
+
+    def succeeded(self, event):
+        self._statements.pop(event.request_id, None)
+        for session in self._kills.pop(event.request_id, ()):
             if (number := self._cancelled.pop(session, None)) is not None:
                 delivery = current_delivery.get()
                 case = delivery.plan.number if delivery else None
                 self._log.write(Event.CANCELLED, case, session, number)
 
-    def succeeded(self, event):
-        self._statements.pop(event.request_id, None)
-
     def failed(self, event):
+        self._kills.pop(event.request_id, None)
         statement = self._statements.pop(event.request_id, None)
         if statement and event.failure.get("errtype") in _CANCELLATIONS:
             session, number = statement

@@ -55,7 +55,7 @@ class Deployment(Protocol):
         client: A plain PyMongo client with all privileges.
         data_servers: Such a client for each replica set that stores data.
         disruptions: They run concurrently, and each leaves all servers running.
-        mongos_replaced_at: The `time.time` at which a crashed mongos last came back.
+        mongos_replaced_at: The `time.time` at which each crashed mongos last came back, by port.
     """
 
     name: str
@@ -64,7 +64,7 @@ class Deployment(Protocol):
     client: MongoClient
     data_servers: Sequence[MongoClient]
     disruptions: Sequence[Disruption]
-    mongos_replaced_at: float = 0.0
+    mongos_replaced_at: dict[int, float]
 
     def direct_uri(self) -> str:
         """Return a connection string that bypasses the proxies."""
@@ -112,6 +112,7 @@ class ReplicaSetDeployment(Deployment):
         self.client = stack.enter_context(MongoClient(self._servers.admin_uri, w="majority"))
         self.data_servers = [self.client]
         self.disruptions = [Disruption(self._fail_over, _OUTAGE_INTERVAL)] if nodes > 1 else []
+        self.mongos_replaced_at = {}
         self._servers.allow(*_DATABASES)
 
     def direct_uri(self) -> str:
@@ -199,6 +200,7 @@ class ShardedDeployment(Deployment):
             Disruption(self._crash, _OUTAGE_INTERVAL),
             Disruption(self._move_chunk, _MIGRATION_INTERVAL),
         ]
+        self.mongos_replaced_at = {}
         _create_worker_user(self.client)
 
     def direct_uri(self) -> str:
@@ -217,7 +219,7 @@ class ShardedDeployment(Deployment):
         server = next(self._victims)
         server.restart()
         if server in self._cluster.routers:
-            self.mongos_replaced_at = time.time()
+            self.mongos_replaced_at[server.port] = time.time()
             self._fault_counts["mongos killed"] += 1
         else:
             self._fault_counts["shard primaries killed"] += 1

@@ -23,7 +23,7 @@ class Event(StrEnum):
 
     INJECTED = "injected"  # details: command number, fault, command name
     QUEUED = "queued"  # another call waited for its turn at a command; details: command number
-    CANCELLED = "cancelled"  # a cancelled statement's session is killed; details: id, `txnNumber`
+    CANCELLED = "cancelled"  # a cancelled statement's session was killed; details: id, `txnNumber`
     ASKED = "asked"  # details: `may_have_been_applied`, the write's `_id` or None, repr
     GAVE_UP = "gave up"  # a call raised a server's error; details: `Excuse` or None, description
     REDELIVERED = "redelivered"  # details: error name

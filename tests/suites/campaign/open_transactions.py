@@ -37,7 +37,7 @@ _OPEN_TRANSACTIONS = [
 class Limit(StrEnum):
     """Why no client can end a transaction."""
 
-    LOST_MONGOS = "its worker and a mongos have died"
+    LOST_MONGOS = "its worker and its mongos have died"
     LATE_STATEMENT = "a cancelled statement has reached its shard after the kill"
 
 
@@ -66,23 +66,17 @@ class OpenTransactions:
         for server in self._deployment.data_servers:
             abort_transactions(server)
 
-    def expire(self, after: float = _EARLY_EXPIRY) -> None:
-        """End the transactions that have a `Limit`, and have been open for this many seconds."""
-        if not self._is_sharded:
-            return
+    def expire(self) -> None:
+        """End the old transactions that have a `Limit`, as far as the servers can be reached."""
         with suppress(PyMongoError), pymongo.timeout(_SEARCH_TIMEOUT):
-            for server, operation in self._find():
-                seconds_open = operation["transaction"]["timeOpenMicros"] / 1e6
-                if seconds_open >= after and (limit := self._limit_of(operation)):
-                    server.admin.command("killAllSessionsByPattern", [{"lsid": operation["lsid"]}])
-                    self.expired[limit] += 1
+            self._end_those_with_limit(min_seconds=_EARLY_EXPIRY)
 
     def find_abandoned(self, grace_period: float = _GRACE_PERIOD) -> list[str]:
         """Describe those that stay open without a `Limit`, although their worker was not killed."""
         deadline = time.monotonic() + grace_period
         while self._describe_unkilled() and time.monotonic() < deadline:
             time.sleep(0.1)
-        self.expire(after=0)
+        self._end_those_with_limit(min_seconds=0)
         return self._describe_unkilled()
 
     def describe_all(self) -> list[str]:
@@ -92,6 +86,15 @@ class OpenTransactions:
                 return [_describe(operation) for _, operation in self._find()]
         except PyMongoError as exc:
             return [repr(exc)]
+
+    def _end_those_with_limit(self, min_seconds: float) -> None:
+        if not self._is_sharded:
+            return
+        for server, operation in self._find():
+            seconds_open = operation["transaction"]["timeOpenMicros"] / 1e6
+            if seconds_open >= min_seconds and (limit := self._limit_of(operation)):
+                server.admin.command("killAllSessionsByPattern", [{"lsid": operation["lsid"]}])
+                self.expired[limit] += 1
 
     def _describe_unkilled(self) -> list[str]:
         return [
@@ -106,16 +109,19 @@ class OpenTransactions:
                 yield server, operation
 
     def _limit_of(self, operation: Mapping[str, Any]) -> Limit | None:
-        transaction = operation["transaction"]
-        started = datetime.fromisoformat(transaction["startWallClockTime"]).timestamp()
-        has_lost_mongos = started < self._deployment.mongos_replaced_at
-        if has_lost_mongos and operation.get("appName") in self.killed_workers:
+        if operation.get("appName") in self.killed_workers and self._has_lost_mongos(operation):
             return Limit.LOST_MONGOS
-        identity = [operation["lsid"]["id"].hex(), transaction["parameters"]["txnNumber"]]
+        number = operation["transaction"]["parameters"]["txnNumber"]
+        identity = [operation["lsid"]["id"].hex(), number]
         for event, _, *details in read_logs(self._folder, Variant.SAFERETRY):
             if event == Event.CANCELLED and details == identity:
                 return Limit.LATE_STATEMENT
         return None
+
+    def _has_lost_mongos(self, operation: Mapping[str, Any]) -> bool:
+        port = int(operation["clientMetadata"]["mongos"]["host"].rpartition(":")[2])
+        started = datetime.fromisoformat(operation["transaction"]["startWallClockTime"])
+        return started.timestamp() < self._deployment.mongos_replaced_at.get(port, 0.0)
 
 
 def _describe(operation: Mapping[str, Any]) -> str:

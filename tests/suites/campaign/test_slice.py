@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.suites.campaign.campaign import Campaign
+from tests.suites.campaign.open_transactions import Limit
 from tests.suites.campaign.soak import soak
 
 pytestmark = pytest.mark.slice
@@ -52,6 +53,7 @@ def test_every_success_survives_the_disruptions_of_a_topology(topology, disrupti
             if disruptions <= campaign.fault_counts.keys():
                 break
     assert disruptions <= campaign.fault_counts.keys()
+    assert campaign.transactions.expired[Limit.LATE_STATEMENT] < 3  # the manual calls it rare
 
 
 @pytest.mark.timeout(600)

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 import time
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pymongo
@@ -11,9 +12,9 @@ from bson import Int64
 
 import saferetry
 from tests.suites.campaign.delivery import CancellationLog
-from tests.suites.campaign.jobs import WorkerLog, read_log
+from tests.suites.campaign.jobs import WorkerLog
 from tests.suites.campaign.open_transactions import Limit, OpenTransactions
-from tests.support import PATIENCE, Fault, random_name
+from tests.support import PATIENCE, Fault, fail_command, random_name
 from tests.support.handler_process import abandon_transaction, processes
 from tests.support.service import async_only
 from tests.support.sessions import open_transactions
@@ -22,10 +23,12 @@ __all__ = ["processes"]
 
 pytestmark = pytest.mark.slow  # keeps a sharded cluster busy, or waits for it
 
+UNAUTHORIZED = 13
+
 
 @pytest.fixture
 def deployment(cluster):
-    return SimpleNamespace(data_servers=[cluster.shard_admins["a"]], mongos_replaced_at=0.0)
+    return SimpleNamespace(data_servers=[cluster.shard_admins["a"]], mongos_replaced_at={})
 
 
 @pytest.fixture
@@ -36,44 +39,51 @@ def transactions(deployment, tmp_path):
     watched.abort_all()
 
 
-def test_only_a_dead_worker_that_has_lost_a_mongos_expires(
-    cluster, login, database_name, processes, deployment, transactions
+def test_only_a_dead_worker_that_has_lost_its_mongos_expires(
+    cluster, login, database_name, processes, deployment, transactions, monkeypatch
 ):
+    monkeypatch.setattr("tests.suites.campaign.open_transactions._EARLY_EXPIRY", 2 * PATIENCE)
     cluster.admin[database_name].create_collection("c")
-    orphan, reapable, living = names = [random_name("worker") for _ in range(3)]
+    orphan, living, elsewhere, later = names = [random_name("worker") for _ in range(4)]
 
-    def abandon(name):
-        uri = cluster.uri(database_name, router=1)
+    def abandon(name, router):
+        uri = cluster.uri(database_name, router=router)
         abandon_transaction(processes, uri, {"_id": name}, appName=name, **login)
 
     def still_open():
         return [name for name in names if open_transactions(cluster.shard_admins["a"], name)]
 
-    abandon(orphan)
-    abandon(living)
+    abandon(orphan, router=1)
+    abandon(living, router=1)
+    abandon(elsewhere, router=0)
     cluster.routers[1].restart()
-    deployment.mongos_replaced_at = time.time()
-    abandon(reapable)
-    transactions.killed_workers |= {orphan, reapable}
+    deployment.mongos_replaced_at[cluster.routers[1].port] = time.time()
+    abandon(later, router=1)
+    transactions.killed_workers |= {orphan, elsewhere, later}
 
-    transactions.expire(after=2 * PATIENCE)
+    transactions.expire()
     assert still_open() == names
     (abandoned,) = transactions.find_abandoned(grace_period=0)
     assert abandoned.startswith(living)
-    assert (still_open(), transactions.expired) == ([reapable, living], {Limit.LOST_MONGOS: 1})
+    assert still_open() == [living, elsewhere, later]
+    assert transactions.expired == {Limit.LOST_MONGOS: 1}
 
 
 @async_only
-@pytest.mark.parametrize(("later_transactions", "expired"), [(0, 1), (1, 0)])
-async def test_only_the_transaction_of_a_cancelled_statement_expires(
-    service, cluster, login, transactions, tmp_path, later_transactions, expired
+@pytest.mark.parametrize(
+    ("is_kill_refused", "later_transactions", "expired"),
+    [(False, 0, 1), (False, 1, 0), (True, 0, 0)],
+    ids=["late statement", "another transaction", "failed kill"],
+)
+async def test_only_the_killed_transaction_of_a_cancelled_statement_expires(
+    service, cluster, login, transactions, tmp_path, is_kill_refused, later_transactions, expired
 ):
     service.plain_db.create_collection("c")
     log = tmp_path / "saferetry-0.log"
     log.touch()
     has_ended = threading.Event()
     client = saferetry.AsyncMongoClient(
-        service.proxy.uri(service.plain_db.name),
+        service.proxy.uri(service.plain_db.name, appName=service.app.name),
         event_listeners=[service.log, CancellationLog(WorkerLog(log))],
         **login,
     )
@@ -90,12 +100,16 @@ async def test_only_the_transaction_of_a_cancelled_statement_expires(
         return Fault("cut")
 
     service.proxy.follow(cancel)
-    async with client:
-        call = asyncio.ensure_future(handle("k"))
-        with pytest.raises(asyncio.CancelledError):
-            await call
-        has_ended.set()
-    assert len(read_log(log)) == 1
+    refusal = fail_command(
+        cluster.admin, app_name=service.app.name, commands=["killSessions"], errorCode=UNAUTHORIZED
+    )
+    with refusal if is_kill_refused else nullcontext():
+        async with client:
+            call = asyncio.ensure_future(handle("k"))
+            with pytest.raises(asyncio.CancelledError):
+                await call
+            has_ended.set()
+    assert service.log.sends("killSessions")
 
     # `Database.command` would replace the statement's session.
     (statement,) = service.log.unanswered("insert")
