@@ -27,7 +27,8 @@ budget, so it may raise.
 
 Through mongos, the manual leaves two kinds of transaction to the server's expiry: that of a dead
 worker whose mongos has died too, and one that a cancelled statement opens on its shard after the
-client has killed the session. The campaign ends those after ten seconds, and counts them.
+client has killed the session. The campaign ends those after ten seconds or with the batch, and
+counts them.
 
     plans              draws the cases
     handlers           the application code under test, with `random_operations`

@@ -175,6 +175,7 @@ class Campaign:
         """Discard the data and logs of the previous batch, and prepare the databases."""
         self._unreplicated_successes.clear()
         self.transactions.abort_all()  # one from the previous batch would block dropDatabase
+        self.transactions.killed_workers.clear()  # each batch uses the same names
         self.transactions.prolong()
         for variant in Variant:
             self._client.drop_database(variant.value)

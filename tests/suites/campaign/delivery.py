@@ -125,31 +125,30 @@ class CancellationLog(CommandListener):
 
     def __init__(self, log: WorkerLog) -> None:
         self._log = log
-        self._statements: dict[int, tuple[str, int]] = {}  # session and `txnNumber`, by request id
+        self._unanswered: dict[int, tuple[str, int]] = {}  # session and `txnNumber`, by request id
         self._kills: dict[int, list[str]] = {}  # the sessions, by request id
-        self._cancelled: dict[str, int] = {}  # the `txnNumber`, by session
 
     def started(self, event):
         command = event.command
         if event.command_name == "killSessions":
             self._kills[event.request_id] = [each["id"].hex() for each in command["killSessions"]]
         elif "autocommit" in command and event.command_name not in _TRANSACTION_ENDS:
-            self._statements[event.request_id] = (command["lsid"]["id"].hex(), command["txnNumber"])
+            self._unanswered[event.request_id] = (command["lsid"]["id"].hex(), command["txnNumber"])
 
     def succeeded(self, event):
-        self._statements.pop(event.request_id, None)
-        for session in self._kills.pop(event.request_id, ()):
-            if (number := self._cancelled.pop(session, None)) is not None:
-                delivery = current_delivery.get()
-                case = delivery.plan.number if delivery else None
-                self._log.write(Event.CANCELLED, case, session, number)
+        self._unanswered.pop(event.request_id, None)
+        # Any mongos will do, because the client may have lost sight of the statement's own.
+        if killed := self._kills.pop(event.request_id, None):
+            delivery = current_delivery.get()
+            case = delivery.plan.number if delivery else None
+            for request_id, (session, number) in self._unanswered.copy().items():
+                if session in killed and self._unanswered.pop(request_id, None):
+                    self._log.write(Event.CANCELLED, case, session, number)
 
     def failed(self, event):
         self._kills.pop(event.request_id, None)
-        statement = self._statements.pop(event.request_id, None)
-        if statement and event.failure.get("errtype") in _CANCELLATIONS:
-            session, number = statement
-            self._cancelled[session] = number
+        if event.failure.get("errtype") not in _CANCELLATIONS:  # older drivers report none
+            self._unanswered.pop(event.request_id, None)
 
 
 def _is_any_call_waiting() -> bool:

@@ -45,7 +45,7 @@ class OpenTransactions:
     """The open transactions of a deployment, whose workers log to `folder`.
 
     Attributes:
-        killed_workers: The `appName` of each process that was killed.
+        killed_workers: The `appName` of each process that was killed in this batch.
         expired: How many transactions were ended in place of the server, by their `Limit`.
     """
 
@@ -72,7 +72,7 @@ class OpenTransactions:
             self._end_those_with_limit(min_seconds=_EARLY_EXPIRY)
 
     def find_abandoned(self, grace_period: float = _GRACE_PERIOD) -> list[str]:
-        """Describe those that stay open without a `Limit`, although their worker was not killed."""
+        """End all that have a `Limit`, and describe the rest unless their worker was killed."""
         deadline = time.monotonic() + grace_period
         while self._describe_unkilled() and time.monotonic() < deadline:
             time.sleep(0.1)

@@ -39,10 +39,18 @@ def transactions(deployment, tmp_path):
     watched.abort_all()
 
 
+@pytest.fixture
+def log(tmp_path):
+    path = tmp_path / "saferetry-0.log"
+    path.touch()
+    worker_log = WorkerLog(path)
+    with worker_log._file:
+        yield worker_log
+
+
 def test_only_a_dead_worker_that_has_lost_its_mongos_expires(
     cluster, login, database_name, processes, deployment, transactions, monkeypatch
 ):
-    monkeypatch.setattr("tests.suites.campaign.open_transactions._EARLY_EXPIRY", 2 * PATIENCE)
     cluster.admin[database_name].create_collection("c")
     orphan, living, elsewhere, later = names = [random_name("worker") for _ in range(4)]
 
@@ -61,11 +69,13 @@ def test_only_a_dead_worker_that_has_lost_its_mongos_expires(
     abandon(later, router=1)
     transactions.killed_workers |= {orphan, elsewhere, later}
 
-    transactions.expire()
-    assert still_open() == names
+    monkeypatch.setattr(f"{OpenTransactions.__module__}._SEARCH_TIMEOUT", PATIENCE)
+    for seconds, expected in ((2 * PATIENCE, names), (0, [living, elsewhere, later])):
+        monkeypatch.setattr(f"{OpenTransactions.__module__}._EARLY_EXPIRY", seconds)
+        transactions.expire()
+        assert still_open() == expected
     (abandoned,) = transactions.find_abandoned(grace_period=0)
     assert abandoned.startswith(living)
-    assert still_open() == [living, elsewhere, later]
     assert transactions.expired == {Limit.LOST_MONGOS: 1}
 
 
@@ -76,15 +86,13 @@ def test_only_a_dead_worker_that_has_lost_its_mongos_expires(
     ids=["late statement", "another transaction", "failed kill"],
 )
 async def test_only_the_killed_transaction_of_a_cancelled_statement_expires(
-    service, cluster, login, transactions, tmp_path, is_kill_refused, later_transactions, expired
+    service, cluster, login, transactions, log, is_kill_refused, later_transactions, expired
 ):
     service.plain_db.create_collection("c")
-    log = tmp_path / "saferetry-0.log"
-    log.touch()
     has_ended = threading.Event()
     client = saferetry.AsyncMongoClient(
         service.proxy.uri(service.plain_db.name, appName=service.app.name),
-        event_listeners=[service.log, CancellationLog(WorkerLog(log))],
+        event_listeners=[service.log, CancellationLog(log)],
         **login,
     )
 
@@ -112,7 +120,7 @@ async def test_only_the_killed_transaction_of_a_cancelled_statement_expires(
     assert service.log.sends("killSessions")
 
     # `Database.command` would replace the statement's session.
-    (statement,) = service.log.unanswered("insert")
+    statement = dict(service.log.commands("insert")[-1])
     statement["txnNumber"] = Int64(statement["txnNumber"] + later_transactions)
     with (
         pymongo.MongoClient(cluster.uri(router=0), **login) as network,
