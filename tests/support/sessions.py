@@ -29,20 +29,21 @@ async def own_transaction(client: Any, **options: Any) -> AsyncIterator[Any]:
         yield session
 
 
-def open_transactions(server: Any, app_name: str) -> list[Any]:
-    """Return the sessions in which a mongod has a transaction of this application open."""
-    pipeline = [
-        {"$currentOp": {"allUsers": True, "idleSessions": True}},
-        {"$match": {"transaction.parameters.autocommit": False, "appName": app_name}},
-    ]
-    return [operation["lsid"] for operation in server.admin.aggregate(pipeline)]
-
-
-def abort_transactions(server: Any, **query: Any) -> None:
-    """Abort every transaction that is open on a mongod, or those that match a filter."""
+def find_transactions(server: Any, **query: Any) -> list[dict[str, Any]]:
+    """Return what `$currentOp` reports of a mongod's open transactions that match a filter."""
     pipeline = [
         {"$currentOp": {"allUsers": True, "idleSessions": True}},
         {"$match": {"transaction.parameters.autocommit": False, **query}},
     ]
-    if sessions := [operation["lsid"] for operation in server.admin.aggregate(pipeline)]:
+    return list(server.admin.aggregate(pipeline))
+
+
+def open_transactions(server: Any, app_name: str) -> list[Any]:
+    """Return the sessions in which a mongod has a transaction of this application open."""
+    return [operation["lsid"] for operation in find_transactions(server, appName=app_name)]
+
+
+def abort_transactions(server: Any, **query: Any) -> None:
+    """Abort every transaction that is open on a mongod, or those that match a filter."""
+    if sessions := [operation["lsid"] for operation in find_transactions(server, **query)]:
         server.admin.command("killAllSessionsByPattern", [{"lsid": each} for each in sessions])

@@ -16,11 +16,11 @@ from typing import Any
 
 from pymongo.monitoring import CommandListener
 
+from saferetry._client.driver.operation import TRANSACTION_ENDS
 from saferetry._engine.transaction.queues import QUEUES
 from tests.suites.campaign.jobs import Event, Job, WorkerLog
 from tests.suites.campaign.plans import Plan
 
-_TRANSACTION_ENDS = ("commitTransaction", "abortTransaction")
 _CANCELLATIONS = ("CancelledError", "InterruptedHandlerError")
 
 
@@ -132,7 +132,7 @@ class CancellationLog(CommandListener):
         command = event.command
         if event.command_name == "killSessions":
             self._kills[event.request_id] = [each["id"].hex() for each in command["killSessions"]]
-        elif "autocommit" in command and event.command_name not in _TRANSACTION_ENDS:
+        elif "autocommit" in command and event.command_name not in TRANSACTION_ENDS:
             self._unanswered[event.request_id] = (command["lsid"]["id"].hex(), command["txnNumber"])
 
     def succeeded(self, event):

@@ -22,16 +22,12 @@ from pymongo.errors import PyMongoError
 
 from tests.suites.campaign.deployments import Deployment
 from tests.suites.campaign.jobs import Event, Variant, read_logs
-from tests.support.sessions import abort_transactions
+from tests.support.sessions import abort_transactions, find_transactions
 
 _LIFETIME = 600  # seconds
 _EARLY_EXPIRY = 10.0  # seconds; by then a blocked client has ended what it can find
 _GRACE_PERIOD = 5.0  # seconds for transactions to end after the workers have exited
 _SEARCH_TIMEOUT = 2.0  # seconds, because a shard may be down
-_OPEN_TRANSACTIONS = [
-    {"$currentOp": {"allUsers": True, "idleSessions": True}},
-    {"$match": {"transaction.parameters.autocommit": False}},
-]
 
 
 class Limit(StrEnum):
@@ -105,7 +101,7 @@ class OpenTransactions:
 
     def _find(self) -> Iterator[tuple[MongoClient, Mapping[str, Any]]]:
         for server in self._deployment.data_servers:
-            for operation in server.admin.aggregate(_OPEN_TRANSACTIONS):
+            for operation in find_transactions(server):
                 yield server, operation
 
     def _limit_of(self, operation: Mapping[str, Any]) -> Limit | None:
