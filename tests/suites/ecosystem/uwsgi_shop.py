@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 from pymongo.monitoring import CommandListener
+from pymongo.synchronous.monitor import _shutdown_resources
 
 from saferetry import App, MongoClient
 
@@ -55,9 +56,18 @@ def application(environ, start_response):
 orders.create_index("worker")
 place_order("warm-up")
 orders.delete_one({"_id": "warm-up"})
+background_threads = set(threading.enumerate()) - {threading.current_thread()}
 
 # A thread that waits on a lock during the fork crashes a worker, but only in about one of 20 runs.
 for _ in range(20):
     time.sleep(0.005)
     innermost = {frame.f_code for frame in sys._current_frames().values()}
     assert threading.Condition.wait.__code__ not in innermost
+
+# uWSGI forks without holding the GIL. If another thread holds it then, the worker waits for it
+# forever, before it runs any Python. The threads therefore end here, as at the driver's exit,
+# while the client stays open and keeps the sessions that the workers must not share.
+_shutdown_resources()
+for thread in background_threads:
+    thread.join()
+assert threading.active_count() == 1
