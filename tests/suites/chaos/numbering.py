@@ -15,6 +15,7 @@ from pymongo.read_concern import ReadConcern
 from tests.suites.chaos.harness import Damage
 from tests.suites.chaos.modes import BUFFERED, HAS_BUFFERED
 from tests.support import random_name
+from tests.support.sessions import find_transactions
 from tests.worker.consumer.worker import Job
 
 
@@ -54,9 +55,7 @@ class Numbering:
 
     def is_mid_transaction(self, member: str) -> bool:
         # Only idle sessions count, because an active one may be committing.
-        is_open = {"type": "idleSession", "appName": member, "transaction": {"$exists": True}}
-        pipeline = [{"$currentOp": {"allUsers": True, "idleSessions": True}}, {"$match": is_open}]
-        return bool(self._database.client.admin.aggregate(pipeline).to_list())
+        return bool(find_transactions(self._database.client, type="idleSession", appName=member))
 
     def progress(self) -> Counter[int]:
         return Counter({each["_id"]: each["count"] for each in self._database.counters.find()})
