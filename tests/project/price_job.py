@@ -18,14 +18,16 @@ from tests.support.manual import BLOCK, ROOT
 PAGE = (ROOT / "docs/bulk-writes.md").read_text(encoding="utf-8")
 (RECIPE,) = (text for _, title, text in BLOCK.findall(PAGE) if title == "prices.py")
 (DIVISION,) = (text for _, title, text in BLOCK.findall(PAGE) if title == "divide.py")
-# The control: the recipe's first lines, and one write with plain PyMongo.
-PLAIN = (
-    RECIPE.partition("app = ")[0].replace(
-        "from saferetry import App, MongoClient, outside_transaction",
-        "from pymongo import MongoClient",
-    )
-    + 'products.update_many({}, {"$inc": {"cents": int(sys.argv[2])}})\n'
-)
+# The control is one write with plain PyMongo. It has no socket timeout, because it cannot retry
+# after one, and its reply may wait for a whole second copy or for a busy machine.
+PLAIN = """
+import sys
+
+from pymongo import MongoClient
+
+client = MongoClient("mongodb://localhost:27017/shop?replicaSet=rs0")
+client.shop.products.update_many({}, {"$inc": {"cents": int(sys.argv[2])}})
+"""
 PRODUCTS = 4500  # five ranges
 PRICE = 100
 RISE = 50
