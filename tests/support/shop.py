@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
-from confluent_kafka.admin import OffsetSpec
+from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, OffsetSpec
 
 import saferetry
 from saferetry import App, Settings
@@ -64,6 +64,15 @@ class Shop:
         sent = [str(value).encode() for value in values]
         self.kafka.produce_many(self.name, sent, partition=partition)
         self.produced[partition] += len(sent)
+
+    def configure(self, kind: str, settings: Mapping[str, str]) -> None:
+        """Change the configuration of the shop's "topic" or "group"."""
+        entries = [
+            ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET)
+            for name, value in settings.items()
+        ]
+        resource = ConfigResource(kind, self.name, incremental_configs=entries)
+        self.kafka.admin.incremental_alter_configs([resource])[resource].result(PATIENCE)
 
     def app(
         self, uri: str | None = None, *, client: Any = saferetry.MongoClient, **settings: Any

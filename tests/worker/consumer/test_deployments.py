@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from confluent_kafka import Producer, TopicPartition
-from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, OffsetSpec
+from confluent_kafka.admin import OffsetSpec
 
 from saferetry import App
 from saferetry._worker.consumer.polling import static_member
@@ -37,16 +37,6 @@ def wait_until_processed(shop: Shop) -> None:
     eventually(lambda: shop.stored_offsets == shop.produced, TIMEOUT)
 
 
-def configure(shop: Shop, kind: str, settings: dict[str, str]) -> None:
-    """Change the configuration of the shop's "topic" or "group"."""
-    entries = [
-        ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET)
-        for name, value in settings.items()
-    ]
-    resource = ConfigResource(kind, shop.name, incremental_configs=entries)
-    shop.kafka.admin.incremental_alter_configs([resource])[resource].result(TIMEOUT)
-
-
 def earliest_offset(shop: Shop) -> int:
     request = {TopicPartition(shop.name, 0): OffsetSpec.earliest()}
     (answer,) = shop.kafka.admin.list_offsets(request).values()
@@ -61,7 +51,7 @@ def static(protocol: dict[str, Any]) -> Callable[[Shop, str], dict[str, Any]]:
         member = {**protocol, "group.instance.id": instance}
         if protocol["group.protocol"] == "classic":
             return {**member, "session.timeout.ms": 60_000}
-        configure(shop, "group", {"consumer.session.timeout.ms": "60000"})
+        shop.configure("group", {"consumer.session.timeout.ms": "60000"})
         return member
 
     return settings
@@ -188,7 +178,7 @@ def test_only_committed_transactions_take_effect(shop: Shop, max_batch_size: int
 
 def test_consumer_resumes_at_an_offset_that_compaction_has_removed(shop: Shop, caplog) -> None:
     compact = {"cleanup.policy": "compact", "segment.ms": "1", "min.cleanable.dirty.ratio": "0"}
-    configure(shop, "topic", compact)
+    shop.configure("topic", compact)
     app = inserting_app(shop)
     shop.kafka.produce(shop.name, b"a1", key=b"a")
     with shop.running(app):
@@ -213,9 +203,9 @@ def test_messages_that_expired_unprocessed_are_reported(shop: Shop, protocol, ca
     shop.produce(["processed"])
     shop.consume(app, TIMEOUT, **protocol)
     shop.produce(["expired"] * 3)
-    configure(shop, "topic", {"retention.ms": "1"})
+    shop.configure("topic", {"retention.ms": "1"})
     eventually(lambda: earliest_offset(shop) == 4, TIMEOUT)
-    configure(shop, "topic", {"retention.ms": "-1"})
+    shop.configure("topic", {"retention.ms": "-1"})
     with shop.running(app, **protocol):
         eventually(lambda: "3 messages were deleted before" in caplog.text, TIMEOUT)
         shop.produce(["new"])

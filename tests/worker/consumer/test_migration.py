@@ -21,7 +21,9 @@ pytestmark = pytest.mark.apache_kafka
 
 TIMEOUT = 60  # seconds
 PARTITIONS = 3
-CLASSIC = {"session.timeout.ms": 30_000}
+# No member may be expelled for a pause, because a plain consumer would repeat its last messages.
+SESSION_TIMEOUT_MS = 30_000
+CLASSIC = {"session.timeout.ms": SESSION_TIMEOUT_MS}
 EAGER = {**CLASSIC, "partition.assignment.strategy": "range"}
 COOPERATIVE = {**CLASSIC, "partition.assignment.strategy": "cooperative-sticky"}
 CONSUMER_PROTOCOL = {"group.protocol": "consumer"}
@@ -87,6 +89,8 @@ def saferetry_member(shop: Shop, name: str, options: dict[str, Any]) -> Iterator
 )
 def test_rolling_migration_and_rollback_skip_and_repeat_nothing(open_shop, old, new) -> None:
     shop = open_shop(partitions=PARTITIONS)
+    if CONSUMER_PROTOCOL in (old, new):  # whose members cannot choose their own timeout
+        shop.configure("group", {"consumer.session.timeout.ms": str(SESSION_TIMEOUT_MS)})
     effects = shop.db.create_collection("effects")
     members: dict[str, ExitStack] = {}
 
