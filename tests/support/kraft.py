@@ -178,7 +178,7 @@ class KraftCluster:
         self._running = ExitStack()
 
     def configure(self, name: str, value: object) -> None:
-        """Set a property that depends on the nodes' addresses, before they start."""
+        """Set a property, such as one that depends on the nodes' addresses, before they start."""
         self._properties[name] = value
 
     def start(self, folder: Path) -> None:
