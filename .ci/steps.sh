@@ -17,19 +17,24 @@ time_step() {
   shift
   [[ -z $chosen || " $chosen " == *" $name "* ]] || return 0
   printf '\n==> %s: %s\n' "$name" "$*"
-  (set -e; "$@")
-  case $? in
+  (set -e; "$@") | tee "$output"
+  case ${PIPESTATUS[0]} in
     0) outcome=passed ;;
     "$NOT_RUN") outcome="NOT RUN" ;;
-    *) outcome=FAILED failed="$failed $name" ;;
+    *) outcome=FAILED failed="$failed $name" errors="$errors$(errors_of_tests)"$'\n' ;;
   esac
   line=$(printf '%-20s %6d s  %s' "$name" $((SECONDS - started)) "$outcome")
   echo "<== $line"
   summary="$summary$line"$'\n'
 }
 
+# errors_of_tests prints where and why the step's tests failed, which is hard to find in the output of a whole run.
+errors_of_tests() {
+  grep -E '^(E {3,11}[^ ]|tests/[^ ]+\.py:[0-9]+:|(FAILED|ERROR) tests/)' "$output" | tail -n 12
+}
+
 run_steps() {
-  local action=print_step chosen="$*" failed="" summary="" list name
+  local action=print_step chosen="$*" failed="" errors="" summary="" output list name
   list=$(steps)
   if [[ $chosen == --list ]]; then
     echo "$list"
@@ -43,10 +48,12 @@ run_steps() {
   done
   trap 'exit 130' INT
   action=time_step
+  output=$(mktemp)
   steps
+  rm "$output"
   printf '\n%s%-20s %6d s\n' "$summary" "in all" "$SECONDS"
   if [[ -n $failed ]]; then
-    echo "Failed:$failed" >&2
+    echo "${errors}Failed:$failed" >&2
     return 1
   fi
 }

@@ -1,7 +1,9 @@
 """The runner of the steps in .ci/ hides no failure, and the steps name only what exists."""
 
 import re
+import shlex
 import subprocess
+import sys
 from importlib.util import find_spec
 
 from saferetry._tools.lab.binaries import RELEASES
@@ -23,21 +25,33 @@ run_steps "$@"
 """
 
 
+def run_script(script, *arguments):
+    command = ["bash", "-c", script, "script", *arguments]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+
+
 def run(*names):
     """Return the exit status, and the outcome of each step in the closing table."""
-    process = subprocess.run(
-        ["bash", "-c", SCRIPT, "script", *names],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    process = run_script(SCRIPT, *names)
     outcomes = re.findall(r"^(\w+) +\d+ s  (.+)$", process.stdout, re.MULTILINE)
     return process.returncode, dict(outcomes)
 
 
 def test_failed_step_fails_the_run_after_the_others_have_run():
     assert run() == (1, {"first": "FAILED", "second": "NOT RUN", "third": "passed"})
+
+
+def test_run_ends_with_where_and_why_a_test_of_an_earlier_step_failed(tmp_path):
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests/test_price.py").write_text("def test_price():\n    assert 1 == 2\n")
+    step = shlex.join(["cd", str(tmp_path)]) + "; " + shlex.join([sys.executable, "-m", "pytest"])
+    errors = run_script(SCRIPT.replace("false; true", step)).stderr
+    assert errors.splitlines()[-4:] == [
+        "E       assert 1 == 2",
+        "tests/test_price.py:2: AssertionError",
+        "FAILED tests/test_price.py::test_price - assert 1 == 2",
+        "Failed: first",
+    ]
 
 
 def test_named_step_runs_alone():
