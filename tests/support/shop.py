@@ -74,6 +74,18 @@ class Shop:
         resource = ConfigResource(kind, self.name, incremental_configs=entries)
         self.kafka.admin.incremental_alter_configs([resource])[resource].result(PATIENCE)
 
+    def set_group_timeouts(self, session_timeout_ms: int = 45_000) -> None:
+        """Let the members of the consumer protocol hand over partitions on a busy machine.
+
+        librdkafka loses an assignment that takes longer than the heartbeat interval, so this
+        restores Kafka's default of five seconds.
+        """
+        timeouts = {
+            "consumer.session.timeout.ms": str(session_timeout_ms),
+            "consumer.heartbeat.interval.ms": "5000",
+        }
+        self.configure("group", timeouts)
+
     def app(
         self, uri: str | None = None, *, client: Any = saferetry.MongoClient, **settings: Any
     ) -> App:

@@ -51,7 +51,7 @@ def static(protocol: dict[str, Any]) -> Callable[[Shop, str], dict[str, Any]]:
         member = {**protocol, "group.instance.id": instance}
         if protocol["group.protocol"] == "classic":
             return {**member, "session.timeout.ms": 60_000}
-        shop.configure("group", {"consumer.session.timeout.ms": "60000"})
+        shop.set_group_timeouts(60_000)
         return member
 
     return settings
@@ -59,6 +59,8 @@ def static(protocol: dict[str, Any]) -> Callable[[Shop, str], dict[str, Any]]:
 
 def test_partitions_move_as_members_join_and_leave(open_shop, protocol) -> None:
     shop = open_shop(partitions=2)
+    if protocol["group.protocol"] == "consumer":
+        shop.set_group_timeouts()
     first = inserting_app(shop)
     second = inserting_app(shop)
 

@@ -89,8 +89,8 @@ def saferetry_member(shop: Shop, name: str, options: dict[str, Any]) -> Iterator
 )
 def test_rolling_migration_and_rollback_skip_and_repeat_nothing(open_shop, old, new) -> None:
     shop = open_shop(partitions=PARTITIONS)
-    if CONSUMER_PROTOCOL in (old, new):  # whose members cannot choose their own timeout
-        shop.configure("group", {"consumer.session.timeout.ms": str(SESSION_TIMEOUT_MS)})
+    if CONSUMER_PROTOCOL in (old, new):
+        shop.set_group_timeouts(SESSION_TIMEOUT_MS)
     effects = shop.db.create_collection("effects")
     members: dict[str, ExitStack] = {}
 
